@@ -118,6 +118,7 @@ def test_as_many_draws_as_the_network_is_wide_vary_little():
     assert spread(WIDTH) < 0.25 * spread(1) / WIDTH
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("tokens", [[0, 7, 11], None])
 def test_heatmaps_do_not_depend_on_the_chunk(tokens):
     net = make_net()

@@ -44,6 +44,7 @@ def downloads(html):
     return {name: Path(unquote(url)) for url, name in links}
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("occlusion", [False, True])
 def test_flow_is_a_moving_picture_of_neighbouring_frames(with_heads, occlusion):
     html = results.flow(with_heads, no_progress, results.HEAD, occlusion)
@@ -209,12 +210,14 @@ def test_classes_can_be_chosen(session, detail, names, expected):
         assert stored["names"].tolist() == expected
 
 
+@pytest.mark.whole
 def test_length_sets_the_number_of_frames(with_heads):
     results.overview(with_heads, no_progress, 4)
     results.flow(with_heads, no_progress, results.HEAD, False, 5)
     assert films(with_heads) == {"overview.mp4": 3, "flow.mp4": 4}
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("length", "expected"), [(2, {"latents.npy"}), (4, {"latents.npy", "trajectories.png"})])
 def test_latents_are_those_of_the_task(session, pico, length, expected):
     files = downloads(results.motion(session, no_progress, length))
@@ -238,6 +241,7 @@ def test_model_without_classes_says_so(session):
 KINDS = ("overview", "correspondence", "flow", "coarse", "segmentation", "features", "tracks", "motion")
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_result_reports_progress_names_its_model_and_can_be_downloaded(with_heads, kind):
@@ -277,6 +281,7 @@ def test_every_computation_ends_at_the_next_layer_and_leaves_no_file(with_heads,
     assert list(with_heads.uploads.folder.glob("*")) == []
 
 
+@pytest.mark.whole
 def test_two_users_responses_at_once_are_what_each_would_see_alone(pico, uploads, video):
     stoppable(pico)
     sessions = [Session(VideoClip(video(f"{n}.mp4"), "clip"), Model(TOY_MODEL, pico), uploads) for n in (0, 1)]

@@ -301,6 +301,7 @@ def test_work_has_an_mps_device_to_itself(video, uploads, device, exclusive):
         assert other_thread.submit(lock_is_free).result()
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("name", "expected"), [(None, "midway_pico_flow_v3"), (TOY_MODEL, TOY_MODEL)])
 def test_live_view_replaces_only_the_default_model(monkeypatch, name, expected):
     monkeypatch.setattr("midway_hub.app.session.get_model", partial(get_model, default=TOY_MODEL))

@@ -60,6 +60,7 @@ def test_sources_are_read_at_once():
     assert [*read(map(waiting, range(6)), threads=3)] == [*range(6)]
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("sources", "length"), [(4, 10_000), (10_000, 1)])
 def test_waiting_bytes_are_bounded(sources, length):
     made = []

@@ -42,6 +42,7 @@ def tier_of(name):
     return pytest.mark.whole if name in IN_USE else pytest.mark.slow
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("name", [pytest.param(name, marks=tier_of(name)) for name in own_models()])
 def test_bundled_checkpoints_pass(name):
     assert [check for check in verify(name) if not check.passed] == []

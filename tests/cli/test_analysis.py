@@ -181,6 +181,7 @@ def test_progress_goes_through_the_directions_of_every_level_there_and_back(
     assert len(set(done)) > total / 20
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("options", [["--draws", "40"], ["--exact"], ["--level", "2"]])
 def test_an_interruption_within_a_level_ends_the_command_and_leaves_nothing(
     tmp_path, model, images, monkeypatch, options
@@ -405,6 +406,7 @@ def test_too_short_a_video_has_no_trajectory(tmp_path, model, clip):
 # -- drawing -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.whole
 def test_a_video_without_motion_has_a_trajectory_too(tmp_path, model):
     model(make_deep_net(**NARROW, levels=(2,)))
     write_video(tmp_path / "still.gif", [numbered_frame(0)] * 4, fps=5)

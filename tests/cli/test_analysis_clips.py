@@ -72,6 +72,7 @@ def test_perturb_and_trajectories_take_a_clip(clip):
     assert len(facts_of(f"trajectories {clip} -o t.png -m net --stretch")["moments"]) == FRAMES - 1
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("clip", ["frames", "stack.tif"])
 def test_a_clip_is_indexed_and_searched(clip, tmp_path):
     windows = "--length 0.04 --step 0.04 --frame-interval 0.04"

@@ -145,6 +145,7 @@ def test_features_of_an_image_and_a_video(tmp_path, picture):
     assert len(again["skipped"]) == 2
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("command", ["features", "embed", "index"])
 def test_a_job_reports_its_speed_if_it_computed_something(tmp_path, command):
     clip = write_clip(tmp_path / "clip.mp4", frames=8, rate=2)
@@ -156,6 +157,7 @@ def test_a_job_reports_its_speed_if_it_computed_something(tmp_path, command):
     assert "frames_per_second" not in json.loads(cli(*arguments).stdout)
 
 
+@pytest.mark.whole
 def test_a_bad_video_fails_by_name_and_the_rest_is_done(tmp_path, picture):
     bad = tmp_path / "bad.mp4"
     bad.write_bytes(b"not a video")
@@ -167,6 +169,7 @@ def test_a_bad_video_fails_by_name_and_the_rest_is_done(tmp_path, picture):
     assert (tmp_path / "out" / "picture.png.safetensors").is_file()
 
 
+@pytest.mark.whole
 def test_motion_of_a_pair_of_images(tmp_path, picture):
     other = tmp_path / "other.png"
     Image.open(picture).transpose(Image.Transpose.FLIP_LEFT_RIGHT).save(other)
@@ -221,6 +224,7 @@ def test_demo_prints_the_page(tmp_path):
     assert Path(json.loads(ran.stdout)["open"]).is_file()
 
 
+@pytest.mark.whole
 def test_features_of_a_folder_become_one_table(picture, tmp_path):
     ran = cli("features", picture, "-o", tmp_path / "out", "--table", tmp_path / "all.csv")
     assert ran.returncode == 0, ran.stderr

@@ -73,6 +73,7 @@ def test_options_have_one_name(task):
     assert flags - WRITING - DRAWING - RUNNING <= inspect.signature(getattr(mh, task)).parameters.keys()
 
 
+@pytest.mark.whole
 def test_flow_of_a_video(call, tmp_path):
     result = call("flow", "clip.mp4", flags="-o a.mp4 --arrows", iterations=2, **PART)
     assert [origin.frame for origin in result.origins] == [1, 3]

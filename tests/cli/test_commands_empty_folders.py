@@ -42,6 +42,7 @@ FAILING = [
 ]
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize(("command", "line"), FAILING, ids=[line.replace(str(SAMPLE), "SAMPLE") for _, line in FAILING])
 def test_a_command_that_fails_leaves_no_empty_folder(here, command, line):
@@ -51,6 +52,7 @@ def test_a_command_that_fails_leaves_no_empty_folder(here, command, line):
     assert sorted(here.rglob("*")) == before
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("line", ["demo broken/a.mp4 -o out", "features broken -o out", "demo -m nothing -o out/deep"])
 def test_a_folder_that_was_there_stays_empty_as_it_was(here, line):
     (here / "out").mkdir()

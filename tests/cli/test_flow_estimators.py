@@ -144,6 +144,7 @@ def test_fast_is_half_the_size_and_half_the_precision_where_there_is_one(folder,
     np.testing.assert_allclose(np.load(tmp_path / "fast.npy"), expected, atol=1e-3)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("model", offline_flow_models())
 def test_every_bundled_checkpoint_can_be_compared(folder, tmp_path, model):
     code, out, err = run(*pair(folder), "-o", tmp_path / "c.png", "-m", model, "--compare", "dis", "--json")
@@ -328,6 +329,7 @@ def test_a_comparison_of_a_video_tells_the_means_of_all_its_pairs(tmp_path):
     assert "3 of 3 pairs" in facts["note"]  # this flow does not explain the frames
 
 
+@pytest.mark.whole
 def test_a_comparison_says_that_a_video_is_cut_off(tmp_path, sample_videos):
     clip = sample_videos / "derived_truncated_faststart_udacity.mp4"
     facts = compare({"dis": make_peer("dis")}, clip, tmp_path / "c.mp4", every=6)

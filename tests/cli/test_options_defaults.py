@@ -64,6 +64,7 @@ def run(line):
     return json.loads(ran.stdout), ran.stderr
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("line", "out"),
     [
@@ -91,6 +92,7 @@ def test_a_named_model_is_never_replaced(requested):
     assert requested == [DEFAULT_CHECKPOINT]
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("line", ["features a.png", "motion a.png b.png"])
 def test_toy_continues_its_folder_with_a_warning(requested, line):
     assert DEFAULT_CHECKPOINT not in run(f"{line} -m {TOY_MODEL}")[1]
@@ -99,6 +101,7 @@ def test_toy_continues_its_folder_with_a_warning(requested, line):
     assert DEFAULT_CHECKPOINT in notes
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("line", ["segment a.png b.png", "index frames --length 0.04 --frame-interval 0.04"])
 def test_other_folders_continue_with_their_model_too(requested, line):
     run(f"{line} -m midway_pico_synthetic")
@@ -106,6 +109,7 @@ def test_other_folders_continue_with_their_model_too(requested, line):
     assert DEFAULT_CHECKPOINT not in requested
 
 
+@pytest.mark.whole
 def test_an_unfinished_index_continues_with_the_former_default(requested):
     line = "index frames --length 0.04 --frame-interval 0.04 --size 32"
     run(f"{line} -m {TOY_MODEL}")
@@ -115,6 +119,7 @@ def test_an_unfinished_index_continues_with_the_former_default(requested):
     assert requested == [TOY_MODEL]
 
 
+@pytest.mark.whole
 def test_moving_objects_use_the_flow_of_their_model(requested):
     line = "segment-motion clip.mp4 --size 32 -m midway_pico_flow_v2"
     assert run(line)[0]["flow_model"] == "midway_pico_flow_v2"

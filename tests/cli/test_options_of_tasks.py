@@ -31,6 +31,7 @@ def test_fields_are_keywords_with_the_same_defaults(task):
     assert defaults == {name: parameters[name].default for name in defaults}
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("task", "command"),
     [

@@ -47,6 +47,7 @@ def assert_equals_task(part, net, size):
     assert error < 0.01
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("model", "part", "size"),
     [
@@ -99,6 +100,7 @@ def test_head_keeps_the_scale_of_its_training(size):
     assert_equals_task(untraced(net, "segmentation", size), net, (70, 112))
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("fit", "size"), [("resize", (96, 48)), ("contain", (128, 96)), ("crop", (96, 48)), ("patches", 90)]
 )

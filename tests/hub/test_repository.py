@@ -66,6 +66,7 @@ def test_everything_is_kept_under_cache_dir(hub: Hub, tmp_path: Path) -> None:
     assert not (tmp_path / "home").exists()
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("variable", ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"])
 def test_offline_variables_use_only_the_cache(hub: Hub, cache: Cache, tmp_path: Path, variable: str) -> None:
     hub.put("org/tiny", TINY)

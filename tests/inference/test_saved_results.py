@@ -101,6 +101,7 @@ def assert_same(loaded, result, *, with_source):
         assert loaded.plot(heatmaps=True) == result.plot(heatmaps=True)
 
 
+@pytest.mark.whole
 @pytest.mark.matrix
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 8))])
 @pytest.mark.parametrize("task", SOURCES)
@@ -165,6 +166,7 @@ def test_saving_needs_no_source(net, clip, tmp_path):
     assert mh.load_result(result.save(tmp_path / "a.npz"), moved).frame.shape == FRAMES[0].shape
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("command", "task", "options"),
     [

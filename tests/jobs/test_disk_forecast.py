@@ -27,6 +27,7 @@ def set_free(monkeypatch):
     return lambda free: monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=int(free)))
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("free_outputs", "options", "warnings"),
     [(3.1, {}, 0), (2.9, {}, 1), (0, {}, 1), (1.9, {"world_size": 2}, 1), (2.1, {"world_size": 2}, 0)],
@@ -46,6 +47,7 @@ def test_existing_outputs_need_no_room(tiny_net, videos, tmp_path, set_free, cap
     assert WARNING not in caplog.text
 
 
+@pytest.mark.whole
 def test_images_are_not_taken_for_videos(tiny_net, tmp_path, set_free, caplog):
     videos = [write_clip(tmp_path / f"{name}.mp4", 30) for name in "ab"]
     images = [tmp_path / f"photo_{name}.png" for name in "abcd"]
@@ -62,6 +64,7 @@ def test_images_are_not_taken_for_videos(tiny_net, tmp_path, set_free, caplog):
     assert "--sample-fps" not in caplog.text
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("command", "named"),
     [

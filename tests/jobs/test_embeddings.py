@@ -52,6 +52,7 @@ def test_the_table_has_the_embeddings_of_every_frame(net, run, videos):
     np.testing.assert_allclose(column("vector"), expected, atol=1e-4)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("options", [{}, {"window": 0.2, "part": "motion"}])
 def test_the_table_has_the_embeddings_of_every_clip(net, run, options):
     code, _, err = run("embed-clip", "videos", "-o", TABLE, *(f"--{name}={value}" for name, value in options.items()))
@@ -93,6 +94,7 @@ def test_the_table_spans_row_groups(net, monkeypatch):
     assert column("file")[::4] == NAMES
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("command", ["embed", "embed-clip"])
 def test_a_broken_video_is_named_and_added_once_repaired(run, videos, command):
     videos[1].write_bytes(b"no video")
@@ -105,6 +107,7 @@ def test_a_broken_video_is_named_and_added_once_repaired(run, videos, command):
     assert set(column("file")) == set(NAMES)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("order", [(0, 1, 2, 3), (2, 3, 1, 0), (3, 0, 2, 1)])
 def test_the_table_appears_when_the_last_video_is_finished(net, videos, order):
     videos[1].write_bytes(b"no video")
@@ -209,6 +212,7 @@ def test_only_copy_of_rows_is_not_replaced(run):
     assert run("embed", "videos")[0] == 0
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("keeps_metadata", [False, True])
 def test_added_column_is_not_lost(run, keeps_metadata):
     run("embed", "videos")
@@ -290,6 +294,7 @@ def test_a_table_is_written_where_nothing_is_lost(run):
     assert len(column("path")) == 12
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("command", ["embed", "embed-clip"])
 @pytest.mark.parametrize("spoil", [Path.unlink, lambda path: path.write_bytes(b"broken")], ids=["gone", "damaged"])
 def test_rows_outlive_their_video(run, videos, command, spoil):
@@ -369,6 +374,7 @@ def test_deep_frames_share_their_scale(net, run, stretch):
     np.testing.assert_allclose(mh.load_features("features").features, expected, atol=1e-4)
 
 
+@pytest.mark.whole
 def test_scales_are_not_mixed(net):
     for count in (1, 3, 4):
         write_deep_frames([1000] * count)

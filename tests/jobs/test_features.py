@@ -57,6 +57,7 @@ def test_the_output_is_named_after_the_source_with_its_extension(tiny_net, clip,
     assert written.count == 7
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("batch", [3, 8])
 def test_batch_size_changes_nothing(tiny_net, clip, tmp_path, batch):
     one = extract(tiny_net, clip, tmp_path / "one", batch=1)
@@ -88,6 +89,7 @@ def test_tokens_are_the_class_token_and_the_grid(tiny_net, clip, tmp_path):
     np.testing.assert_allclose(patches, grid["last"], rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.whole
 def test_only_what_is_asked_for_is_stored(deep_net, clip, tmp_path):
     times = {"timestamps", "frame_indices"}
     assert extract(deep_net, clip, tmp_path / "cls", keep=["cls"]).keys() == {"cls"} | times
@@ -104,6 +106,7 @@ def test_student_and_teacher_give_their_own_features(tiny_net, clip, tmp_path):
     assert np.abs(student["cls"] - teacher["cls"]).max() > 0.1
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_half_precision_is_stored_as_float16_and_is_close(clip, tmp_path, dtype):
     full = extract(make_tiny_net(), clip, tmp_path / "full")

@@ -34,6 +34,7 @@ def clip(tmp_path):
     return make_video(tmp_path / "clip.mp4", frames=8)
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("batch", [1, 3, 8])
 @pytest.mark.parametrize("target_network", ["ema", "shared"])
@@ -50,6 +51,7 @@ def test_motion_of_a_video_is_that_of_its_pairs_one_by_one(clip, tmp_path, batch
     assert_same(load_file(written.output), wanted)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("format", ["safetensors", "npz", "parquet"])
 def test_load_one_level(deep_net, clip, tmp_path, format):
     extract_motion(deep_net, clip, tmp_path / "out", every=2, format=format, **SMALL)
@@ -62,6 +64,7 @@ def test_load_one_level(deep_net, clip, tmp_path, format):
         load_motion(tmp_path / "out", level=99)
 
 
+@pytest.mark.whole
 def test_the_student_encodes_every_frame_once(tiny_net, clip, tmp_path):
     seen = []
     tiny_net.student.patch_embed.register_forward_hook(lambda module, inputs, output: seen.append(len(inputs[0])))
@@ -103,6 +106,7 @@ def test_an_encoder_alone_has_no_motion(clip, tmp_path):
         extract_motion(make_tiny_net(dynamics=False), clip, tmp_path / "out")
 
 
+@pytest.mark.whole
 def test_motion_of_real_clips_is_the_same_whatever_the_reader_and_batch(tiny_net, sample_videos, tmp_path):
     pytest.importorskip("decord")
     options = {"every": 12, "processor": MidwayImageProcessor(fit="resize", size=(64, 96))}
@@ -125,6 +129,7 @@ def test_folder_has_one_gap(tiny_net, videos):
     assert extract_motion(tiny_net, videos[1], "latents", every=2, gap=1).done
 
 
+@pytest.mark.whole
 def test_output_of_simultaneous_run_stays(tiny_net, videos):
     def run_another(progress):
         if not Path("latents/a.mp4.safetensors").exists():

@@ -28,6 +28,7 @@ def frames():
     return read_arrays(file, "frame_indices".__eq__)["frame_indices"].tolist()
 
 
+@pytest.mark.whole
 def test_a_part_that_was_read_whole_is_not_kept(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(inputs, "_is_trimmed", lambda *_: True)
@@ -40,6 +41,7 @@ def test_a_part_that_was_read_whole_is_not_kept(monkeypatch):
     assert features("1.5,60").exit_code == 0
 
 
+@pytest.mark.whole
 def test_the_output_of_a_trimmed_video_is_kept():
     assert [features("30,32").exit_code for _ in range(2)] == [0, 0]
     assert frames()[0] == 0

@@ -77,6 +77,7 @@ def counting(monkeypatch):
 # -- what is written -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("suffix", ["flo", "npz", "npy", "pfm"])
 def test_a_video_becomes_a_file_of_numbers_per_pair(tmp_path, net, run, clip, suffix):
     code, facts, _ = run(clip, "-o", tmp_path / "out", "--format", suffix)
@@ -372,6 +373,7 @@ def test_a_network_without_the_head_says_so_before_a_folder_is_made(tmp_path, cl
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("model", "warns"), [("midway_pico_flow_v3", False), ("midway_pico_flow", True)])
 def test_compile_warns_if_it_has_no_effect(tmp_path, clip, model, warns):
     with torch.compiler.set_stance("force_eager"):
@@ -382,6 +384,7 @@ def test_compile_warns_if_it_has_no_effect(tmp_path, clip, model, warns):
 # -- revisions of the method ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("earlier", [None, 0])
 def test_revisions_are_not_mixed(run, tmp_path, monkeypatch, earlier):
     clips = tmp_path / "clips"

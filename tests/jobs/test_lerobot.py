@@ -41,6 +41,7 @@ def contents(root: Path) -> dict[str, bytes]:
     return {str(path.relative_to(root)): path.read_bytes() for path in root.rglob("*") if path.is_file()}
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("gap", [1, 2])
 def test_every_frame_has_the_latents_to_a_later_frame_of_its_own_episode(net, dataset, tmp_path, gap):
     before = contents(dataset)
@@ -93,6 +94,7 @@ def test_the_datasets_library_reads_it_by_what_info_json_says(net, dataset, tmp_
     np.testing.assert_allclose(rows["latent_action"], columns(tmp_path / "out")["latent_action"])
 
 
+@pytest.mark.whole
 def test_several_cameras_have_columns_of_their_own_and_a_second_run_does_nothing(net, tmp_path):
     root = make_dataset(tmp_path / "two", (CAMERA, "observation.images.wrist"))
     extract_lerobot(net, root, tmp_path / "out", **SIZE)
@@ -134,6 +136,7 @@ def test_dataset_in_hub_cache(net, dataset, tmp_path):
     assert (tmp_path / "out" / VIDEO).read_bytes() == (dataset / VIDEO).read_bytes()
 
 
+@pytest.mark.whole
 def test_statistics_suit_lerobot(net, tmp_path):
     root = make_dataset(tmp_path / "libero", ("observation.images.image", "observation.images.wrist_image"))
     out = tmp_path / "out"
@@ -150,6 +153,7 @@ def test_statistics_suit_lerobot(net, tmp_path):
         np.testing.assert_allclose(stats[name]["q99"], columns(out)[name].max(axis=0), atol=1e-6)
 
 
+@pytest.mark.whole
 def test_existing_output_keeps_its_column_names(net, tmp_path, monkeypatch):
     cameras = {".image": "observation.images.image", ".image2": "observation.images.image2"}
     root = make_dataset(tmp_path / "libero", [*cameras.values()])
@@ -187,6 +191,7 @@ def test_a_copy_of_the_input_needs_overwrite(net, dataset, tmp_path):
     assert tasks.read_bytes() == (dataset / "meta/tasks.parquet").read_bytes()
 
 
+@pytest.mark.whole
 def test_lost_rows_are_written_again(net, dataset, tmp_path):
     extract_lerobot(net, dataset, tmp_path / "out", **SIZE)
     before = contents(tmp_path)

@@ -9,6 +9,7 @@ from video_clips import write_clip
 from midway_hub.jobs.features import extract_features, extract_motion
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("rates", "options", "warnings"),
     [

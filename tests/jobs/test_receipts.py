@@ -44,6 +44,7 @@ def zero_the_middle(file):
     return data
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("format", ["kitti", "npz"])
 def test_files_without_a_receipt_are_read(run, format):
     run("flow", "--format", format)
@@ -53,6 +54,7 @@ def test_files_without_a_receipt_are_read(run, format):
     assert (facts["pairs"], facts["finished_before"]) == (1, 1)
 
 
+@pytest.mark.whole
 def test_files_without_a_receipt_are_not_trusted_after_overwriting(run):
     make_video(Path("videos/b.mp4"), frames=3, size=(32, 32))
     run("flow")
@@ -74,6 +76,7 @@ def test_flow_in_a_png_is_not_taken_for_its_colours(run):
     assert run("flow", "--format", "png")[1]["pairs"] == 2
 
 
+@pytest.mark.whole
 def test_edited_output_is_not_replaced(run):
     run("flow", "--format", "png")
     file = Path("out/00001.png")
@@ -90,6 +93,7 @@ def test_edited_output_is_not_replaced(run):
     assert file.name in str(facts["failed"])
 
 
+@pytest.mark.whole
 def test_edit_between_the_samples_of_an_input_is_noticed(run):
     file = Path("videos/large.bmp")
     Image.fromarray(np.zeros((700, 700, 3), np.uint8)).save(file)
@@ -113,6 +117,7 @@ def correct(file):
     return file.read_bytes()
 
 
+@pytest.mark.whole
 @pytest.mark.matrix
 @pytest.mark.parametrize("forget", [forget_receipts, forget_cached_receipts])
 @pytest.mark.parametrize("lost", ["maps/a/000002.png", "out/a.mp4"])
@@ -150,6 +155,7 @@ def test_a_new_folder_replaces_label_maps(run):
     assert backups() == {"1/maps/a/000000.png": corrected}
 
 
+@pytest.mark.whole
 def test_corrected_label_map_of_one_image_is_moved_aside(run):
     def segment(colour):
         Image.new("RGB", (32, 32), colour).save("photo.png")
@@ -164,6 +170,7 @@ def test_corrected_label_map_of_one_image_is_moved_aside(run):
     assert backups(Path("labels.png.replaced")) == {"1/labels.png": corrected}
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("command", "copy"), [("flow", shutil.copytree), ("segment", shutil.copy)])
 def test_files_at_the_place_of_a_new_input_are_refused(run, command, copy):
     make_video(Path("videos/b.mp4"), frames=3, size=(32, 32), seed=1)
@@ -184,6 +191,7 @@ def test_a_copied_folder_keeps_its_checksums(run):
     np.testing.assert_allclose(np.fromfile("out/00000.flo", "f"), np.frombuffer(whole, "f"), atol=1e-3)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("command", ["features", "flow", "segment"])
 def test_a_rerun_reads_no_unchanged_file(run, command, monkeypatch):
     run(command)
@@ -191,6 +199,7 @@ def test_a_rerun_reads_no_unchanged_file(run, command, monkeypatch):
     assert run(command)[0] == 0
 
 
+@pytest.mark.whole
 @pytest.mark.matrix
 @pytest.mark.parametrize("forget", [forget_receipts, forget_cached_receipts])
 @pytest.mark.parametrize("command", ["features", "flow", "segment"])
@@ -211,6 +220,7 @@ def test_a_broken_input_leaves_no_receipts(run):
     assert [*Path("out").iterdir()] == [Path("out/a.mp4.safetensors")]
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("format", ["safetensors", "npz", "parquet"])
 def test_outputs_carry_their_checksums(run, format, caplog):
     run("features", "--format", format)
@@ -241,6 +251,7 @@ def test_file_stays_if_it_cannot_be_moved(run):
     assert file.name in str(facts["failed"])
 
 
+@pytest.mark.whole
 def test_only_unproven_files_are_moved_aside(run):
     run("flow", "--format", "kitti")
     run("flow", "--format", "png")
@@ -267,6 +278,7 @@ def test_features_of_earlier_releases_stay(run):
     assert (run("features")[0], file.read_bytes()) == (1, earlier)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("command", ["flow", "segment"])
 def test_earlier_folder_is_upgraded_once(run, command):
     run(command)
@@ -280,6 +292,7 @@ def test_earlier_folder_is_upgraded_once(run, command):
     assert run(command)[1]["finished_before"] > 0
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("command", ["flow", "segment"])
 def test_earlier_folder_refuses_a_changed_input(run, command):
     run(command)
@@ -289,6 +302,7 @@ def test_earlier_folder_refuses_a_changed_input(run, command):
     assert (code, "a.mp4" in err) == (1, True)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("command", ["flow", "segment"])
 def test_interrupted_overwriting_of_a_changed_input_resumes(run, command, monkeypatch):
     def interrupt(*_):
@@ -340,6 +354,7 @@ def test_record_of_a_later_format_is_refused(run):
     assert (code, "99" in err) == (1, True)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("archive", [[], {"requests": 1, "sources": {}}, {"requests": {}, "sources": {"": None}}])
 def test_damaged_receipts_count_as_missing(run, archive):
     run("flow")
@@ -350,6 +365,7 @@ def test_damaged_receipts_count_as_missing(run, archive):
     assert (Path("out/00000.flo").read_bytes(), backups()) == (before["00000.flo"], {})
 
 
+@pytest.mark.whole
 def test_propagation_keeps_corrected_masks(run):
     def propagate(right):
         mask = Image.new("L", (32, 32))

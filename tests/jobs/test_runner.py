@@ -123,6 +123,7 @@ def test_overwriting_makes_anew_only_what_was_made_otherwise(minimal_net, videos
     assert [name for name in after if after[name] != before[name]] == outputs("a.mp4")
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("format", ["safetensors", "npz"])
 def test_a_damaged_or_foreign_file_in_an_outputs_place_is_not_taken_for_it(minimal_net, videos, tmp_path, format):
     output = extract_features(minimal_net, videos / "a.mp4", tmp_path / "out", format=format).done[0].output
@@ -142,6 +143,7 @@ FOREIGN_FILES = {
 }
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("format", FOREIGN_FILES)
 def test_a_readable_foreign_file_is_refused(minimal_net, videos, tmp_path, format):
     def extract(**options):

@@ -71,6 +71,7 @@ def outputs(folder):
 # -- one runner ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("command", COMMANDS)
 def test_every_process_does_its_share_and_a_later_run_finds_all_done(run, videos, tmp_path, monkeypatch, command):
     out = tmp_path / "out"
@@ -100,6 +101,7 @@ def test_a_failure_is_reported_and_stops_no_other_source(run, videos, tmp_path, 
     assert {name[0] for name in outputs(tmp_path / "out")} == {"a", "c"}
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=4)
 @pytest.mark.parametrize("command", COMMANDS)
 @pytest.mark.parametrize(("order", "shard"), [((0, 1), ()), ((1, 0), ()), ((0, 1), ("--shard", "0/2"))])
@@ -133,6 +135,7 @@ def test_a_shard_opens_only_its_inputs(run, videos, tmp_path, monkeypatch, comma
     assert {name[0] for name in outputs(tmp_path / "out")} == {"b"}
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("command", ["flow", "segment"])
 @pytest.mark.parametrize("options", [(), ("--overwrite",)])
 def test_the_record_has_the_inputs_of_all_shards(run, videos, tmp_path, command, options):
@@ -244,6 +247,7 @@ def test_two_processes_at_once_write_what_one_writes(net, run, videos, tmp_path)
 # -- the host program ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("model", ["midway_pico_fast", "dis"])
 @pytest.mark.parametrize("interrupted", [False, True])
 def test_flow_leaves_no_thread_and_changes_no_setting(threads, tmp_path, monkeypatch, model, interrupted):
@@ -269,6 +273,7 @@ def test_flow_leaves_no_thread_and_changes_no_setting(threads, tmp_path, monkeyp
 # -- clips ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.whole
 def test_a_folder_of_frames_and_a_tiff_stack_are_the_same_clip(run, tmp_path):
     frames = [numbered_frame(number) for number in range(3)]
     folder = write_frames(tmp_path / "frames", frames)
@@ -375,6 +380,7 @@ def test_a_folder_that_is_named_like_a_file_still_resumes(net, videos, tmp_path)
     assert len(extract_features(net, videos, (tmp_path / "out").rename(tmp_path / "f.npy")).skipped) == 3
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("format", ["safetensors", "npz", "parquet"])
 def test_motion_files_are_read_as_one_table(tiny_net, videos, tmp_path, format):
     if format == "parquet":

@@ -81,6 +81,7 @@ def test_interrupt_keeps_what_was_computed(minimal_net, videos, tmp_path, monkey
     assert len(extract_features(minimal_net, videos, tmp_path / "out").skipped) == 2
 
 
+@pytest.mark.whole
 def test_receipt_lists_the_files_of_all_threads(tmp_path):
     source = Source((make_video(tmp_path / "a.mp4", frames=40),), "a.mp4", "video")
 

@@ -88,6 +88,7 @@ def test_a_folder_does_not_resume_with_other_settings_of_an_attached_head(tmp_pa
     ] == ["b.png"]
 
 
+@pytest.mark.whole
 def test_new_images_are_added_and_changed_ones_refused(tmp_path, run, tree):
     run(tree, "-o", tmp_path / "out")
     Image.fromarray(numbered_frame(9)).save(tree / "new.png")
@@ -167,6 +168,7 @@ def test_the_frame_may_stand_beside_its_classes(tmp_path, run, name):
             assert (len(video), video.width, video.height) == (3, 2 * WIDTH, HEIGHT)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("size", [None, "original"])
 def test_folder_begun_without_a_processor_size_continues_so(tmp_path, tree, size):
     net = make_minimal_net(segmentation_head={"classes": CLASSES, "palette": PALETTE})

@@ -30,6 +30,7 @@ def test_markers_of_another_step_do_not_count(monkeypatch):
     assert [*sharing.ranks_to_do(Path(), "", 1, 2)] == [1, 0]
 
 
+@pytest.mark.whole
 def test_lone_process_does_everything(minimal_net):
     for name in "abc":
         make_video(Path(f"videos/{name}.mp4"), frames=2)

@@ -26,6 +26,7 @@ def letterboxed():
     return with_bars(walking_man(4), 20, 0)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("crf", [18, 35])
 @pytest.mark.parametrize("bars", [LETTERBOX, Bars(left=80, right=82), Bars(6, 6, 10, 10), NO_BARS])
 def test_bars_are_found_to_the_pixel(tmp_path, bars, crf):
@@ -80,6 +81,7 @@ def test_what_the_samples_missed_is_named(letterboxed, caplog):
     assert [record.args for record in caplog.records] == [(2,)]
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("rows", [0, 20], ids=["another size", "no bars"])
 def test_unrelated_image_stays_whole(letterboxed, rows):
     images = [*letterboxed.repeat(5, axis=0)]
@@ -99,6 +101,7 @@ def test_head_for_moving_objects_crops_a_single_image(letterboxed):
     np.testing.assert_array_equal(mh.segment([letterboxed[0, 20:-20], letterboxed[0]], **options).labels[1], alone)
 
 
+@pytest.mark.whole
 def test_bars_stay_still_and_empty(letterboxed):
     result = mh.flow(letterboxed, bidirectional=True, uncertainty=True, **FLOW)
     assert result.backward.shape[:3] == result.uncertainty.shape == result.occluded.shape == (3, 176, 160)
@@ -106,6 +109,7 @@ def test_bars_stay_still_and_empty(letterboxed):
     assert not mh.segment(letterboxed, confidence=True, **TOY).confidence[:, -20:].any()
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("backward", [False, True])
 def test_points_of_a_grid_stay_on_a_bar(letterboxed, backward):
     result = mh.track(letterboxed, grid=6, query_frame=2, backward=backward, **FLOW)
@@ -125,6 +129,7 @@ def test_chosen_point_on_a_bar_is_followed(letterboxed):
         mh.track(letterboxed, [(30, 60), (30, 176)], **FLOW)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("options", [{}, {"protocol": "dino", "size": 64}], ids=["tracker", "protocol"])
 def test_mask_on_a_bar_is_kept(letterboxed, options):
     mask = np.zeros(letterboxed.shape[1:3], bool)
@@ -156,6 +161,7 @@ def streamed(task, frames, *prompts, **options):
     return list(task(iter(frames), *prompts, stream=True, **options))
 
 
+@pytest.mark.whole
 def test_pairs_and_streams_get_the_flow_of_the_clip(letterboxed):
     expected = mh.flow(letterboxed, **FLOW).flow
     stream = mh.MotionStream(mh.MidwayNetwork.from_pretrained(FLOW["model"]), flow=True)
@@ -170,6 +176,7 @@ def test_pairs_and_streams_get_the_flow_of_the_clip(letterboxed):
         np.testing.assert_allclose(flow, expected[: len(flow)], atol=0.01)
 
 
+@pytest.mark.whole
 def test_flow_covers_what_enters_the_bars(letterboxed):
     frames = letterboxed.repeat(10, axis=0)[:30]
     frames[2, 4:14, 20:40] = frames[3, 4:14, 24:44] = 200
@@ -179,6 +186,7 @@ def test_flow_covers_what_enters_the_bars(letterboxed):
         assert not flow[4:, :20].any()
 
 
+@pytest.mark.whole
 def test_streams_get_the_classes_of_the_clip(letterboxed):
     expected = mh.segment(letterboxed, **TOY).labels
     np.testing.assert_array_equal([each.labels for each in streamed(mh.segment, letterboxed, **TOY)], expected)
@@ -188,6 +196,7 @@ def test_streams_get_the_classes_of_the_clip(letterboxed):
     np.testing.assert_array_equal(labels[20:-20], stream.push(letterboxed[0, 20:-20]).labels)
 
 
+@pytest.mark.whole
 def test_streams_get_the_tracks_of_the_clip(letterboxed):
     points = [(30, 60), (100, 120)]
     expected = mh.track(letterboxed, points, **FLOW).tracks
@@ -205,6 +214,7 @@ def test_streams_get_the_tracks_of_the_clip(letterboxed):
     np.testing.assert_allclose(tracker.step(letterboxed[-1]).tracks, [expected[-1, 1], (5, 5)], atol=0.5)
 
 
+@pytest.mark.whole
 def test_streams_get_the_masks_of_the_clip(letterboxed):
     mask = np.zeros(letterboxed.shape[1:3], bool)
     mask[20:100, :35] = True
@@ -224,6 +234,7 @@ def test_object_on_black_is_no_picture_of_a_stream():
     assert bars_of(without_bars(open_clip(iter(sheet), stream=True))) == NO_BARS
 
 
+@pytest.mark.whole
 def test_grid_of_a_stream_starts_after_the_opening():
     frames = np.concatenate([black(walking_man(), 2), walking_man(3)])
     visible = [each.visible for each in streamed(mh.track, frames, **FLOW)]
@@ -255,6 +266,7 @@ def bars_vanish():
     return frames
 
 
+@pytest.mark.whole
 def test_point_on_a_former_bar_is_tracked(bars_vanish):
     tracker = mh.PointTracker(FLOW["model"])
     tracker.add((80, 50), id=5)
@@ -269,6 +281,7 @@ def test_point_on_a_former_bar_is_tracked(bars_vanish):
     np.testing.assert_allclose(last.tracks, [(132, 60), (22, 50), (82, 40)], atol=1.5)
 
 
+@pytest.mark.whole
 def test_grid_on_former_bars_is_hidden(bars_vanish):
     first, *_, last = streamed(mh.track, bars_vanish, grid=6, **FLOW)
     on_bars = np.abs(first.tracks[:, 0] - 80) > 40
@@ -277,6 +290,7 @@ def test_grid_on_former_bars_is_hidden(bars_vanish):
     assert not last.visible[on_bars].any()
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("blank", [0, 2])
 def test_streamed_motion_loses_four_bars(blank):
     frames = disc_frames([{1: (30 + 14 * number, 40)} for number in range(6)])[0]

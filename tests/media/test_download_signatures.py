@@ -56,6 +56,7 @@ def test_videos_of_ffmpeg_are_told(tmp_path, container, codec, kind):
     assert signature_of((tmp_path / "clip.bin").read_bytes()[:HEAD_BYTES]).kind == kind
 
 
+@pytest.mark.whole
 def test_real_pictures_and_videos_are_what_their_endings_say(real_data):
     seen = 0
     for path in sorted(real_data().rglob("*")):

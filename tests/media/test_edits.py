@@ -28,6 +28,7 @@ def test_one_colour_with_noise_is_blank(colour):
     assert blank(noisy.clip(0, 255).astype(np.uint8))
 
 
+@pytest.mark.whole
 def test_dark_scenes_and_small_lights_are_not_blank(shot):
     night = np.zeros((720, 1280, 3), np.uint8)
     night[300:302, 500:502] = 60
@@ -37,6 +38,7 @@ def test_dark_scenes_and_small_lights_are_not_blank(shot):
     assert not blank(shot[0, :5, :7] * np.arange(7, dtype=np.uint8)[:, None])
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("fade", [0, 12, 50])
 def test_first_full_frame_follows_the_opening(shot, tmp_path, fade):
     opening = np.concatenate([black(shot, 3), *([fade_in(shot[0], fade)] if fade else [])])
@@ -59,6 +61,7 @@ def test_object_that_enters_a_plain_scene_is_no_fade(grey):
     assert first_full_frame(open_clip(frames)) == 0
 
 
+@pytest.mark.whole
 def test_grid_of_track_starts_after_the_opening(shot, caplog):
     plain = mh.track(shot[:4], model=FLOW)
     assert not caplog.text
@@ -69,6 +72,7 @@ def test_grid_of_track_starts_after_the_opening(shot, caplog):
     np.testing.assert_allclose(edited.tracks[2:], plain.tracks, atol=0.05)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("options", [{"query_frame": 0}, {"points": [(20, 30)]}, {"stream": True, "query_frame": 0}])
 def test_chosen_blank_frame_is_kept_with_a_warning(shot, caplog, options):
     frames = iter(np.concatenate([black(shot, 1), shot[:2]]))
@@ -77,6 +81,7 @@ def test_chosen_blank_frame_is_kept_with_a_warning(shot, caplog, options):
     assert caplog.text.count("query_frame") == 1
 
 
+@pytest.mark.whole
 def test_prompt_in_a_blank_frame_warns(shot, caplog):
     mask = np.zeros(shot.shape[1:3], bool)
     mask[40:80, 40:80] = True

@@ -29,6 +29,7 @@ def names_in(folder, kinds=FILES):
     return [source.name for source in find_clips(folder, kinds).items]
 
 
+@pytest.mark.whole
 @pytest.mark.matrix
 @pytest.mark.parametrize("out", ["videos/out/", "videos/"])
 @pytest.mark.parametrize(

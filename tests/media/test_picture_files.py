@@ -278,6 +278,7 @@ def read_elsewhere(*paths):
     return [tuple(map(int, line.split())) for line in found.stdout.splitlines()]
 
 
+@pytest.mark.whole
 def test_colour_profiles_and_exif_end_no_process(tmp_path):
     exif = Image.Exif()
     exif[0x010F] = "Camera"
@@ -292,6 +293,7 @@ def test_colour_profiles_and_exif_end_no_process(tmp_path):
     assert read_elsewhere(tmp_path / "moving.png") == [(2, *SIZE, 0)]
 
 
+@pytest.mark.whole
 def test_videos_of_pictures_with_profiles_or_exif_are_turned_as_their_container_says(tmp_path):
     exif = Image.Exif()
     exif[0x010F] = "Camera"

@@ -53,6 +53,7 @@ def test_wherever_every_is():
     assert ["sample_fps" in each for each in keywords] == ["every" in each for each in keywords]
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("task", TASKS)
 def test_function_and_saved_result(task, video, tmp_path):
     expected = SAMPLED[:-1] if task in ("flow", "motion") else SAMPLED
@@ -62,6 +63,7 @@ def test_function_and_saved_result(task, video, tmp_path):
     assert frames_of(mh.load_result(tmp_path / "result.npz", video)) == expected
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("task", TASKS)
 def test_streamed_iterator(task):
     results = getattr(mh, task)(map(numbered_frame, range(12)), sample_fps=10, stream=True, **TASKS[task], **PICO)
@@ -90,6 +92,7 @@ def test_default_keyframes(tiny_net, monkeypatch, sample_fps, interval):
     assert keyframe_interval(tiny_net, sample_fps=sample_fps) == interval
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("command", ["segment", "track --grid 2", "pca"])
 def test_written_video_keeps_times(command, video, tmp_path):
     ran = run_cli(*command.split(), video, "-o", tmp_path / "out.mp4", "-m", "midway_pico", "--sample-fps", 10)
@@ -98,6 +101,7 @@ def test_written_video_keeps_times(command, video, tmp_path):
         assert [*written.timestamps * 25, written.duration * 25] == pytest.approx([*SAMPLED, 12], abs=0.01)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("command", ["features", "motion", "flow", "segment", "embed", "embed-clip"])
 def test_job_resumes_only_at_its_rate(command, video, small_model, tmp_path):
     out = tmp_path / ("out.parquet" if command.startswith("embed") else "out")
@@ -125,6 +129,7 @@ def test_folder_of_latents_has_one_rate(video, tiny_net, tmp_path):
     assert extract_motion(tiny_net, other, tmp_path / "out", sample_fps=10, **SMALL).done
 
 
+@pytest.mark.whole
 def test_extracted_file_finds_its_frames(video, tmp_path):
     run_cli("features", video, "-o", tmp_path / "out.npz", "-m", "midway_pico", "--sample-fps", 10, "--start", 1)
     assert frames_of(mh.load_result(tmp_path / "out.npz", video)) == [1, 3, 6, 8, 11]

@@ -55,10 +55,12 @@ def test_darkening_during_a_pan_is_no_transition(sample, gain):
     assert transitions((gains * pan(sample[187:217])).astype(np.uint8)) == []
 
 
+@pytest.mark.whole
 def test_hard_cuts_are_no_transition(sample):
     assert transitions(sample) == []
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("kind", [mh.ObjectTracker, mh.PointTracker])
 def test_pickled_tracker_continues(sample, kind):
     tracker = kind("midway_pico")

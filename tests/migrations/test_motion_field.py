@@ -44,6 +44,7 @@ def test_the_same_call_keeps_a_finished_fit(folder):
     assert contents(folder) == contents(STORED)
 
 
+@pytest.mark.whole
 def test_the_same_call_finishes_an_unfinished_fit(folder):
     (folder / "field.safetensors").rename(folder / "state.pt")
     (folder / "flow").mkdir()
@@ -64,6 +65,7 @@ def test_the_same_call_finishes_an_unfinished_fit(folder):
     assert contents(folder.with_suffix(".replaced") / "1") == moved
 
 
+@pytest.mark.whole
 def test_the_preview_tells_the_fitted_video(folder, tmp_path, caplog):
     frames = np.stack(moving(3, (64, 96)))
     record = json.loads((folder / "fit.json").read_text())

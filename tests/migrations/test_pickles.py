@@ -74,6 +74,7 @@ def test_values_are_kept():
     assert arrays["1/frames"].tolist() == [0, 1, 2]
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("save", [torch.save, lambda net, name: Path(name).write_bytes(pickle.dumps(net))])
 def test_network(save, dtype):
@@ -93,12 +94,14 @@ class MakesFolder:
         return os.mkdir, ("ran",)
 
 
+@pytest.mark.whole
 def test_nothing_is_run():
     torch.save({"net": make_tiny_net(), "other": MakesFolder()}, "net.pt")
     convert_pickle(Path("net.pt"))
     assert sorted(path.name for path in Path().iterdir()) == ["net", "net.pt"]
 
 
+@pytest.mark.whole
 def test_several_networks_are_refused():
     torch.save([make_tiny_net(), make_tiny_net()], "nets.pt")
     with pytest.raises(ConversionError, match="2 networks"):

@@ -82,6 +82,7 @@ def flow(net, source, out, **options):
     return run_flow_job(net, find_clips(source, PAIRS).items, out, FlowOptions(), Reading(), **options)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("job", [extract_motion, flow])
 def test_only_misread_clips_stop(net, job):
     with as_release("0.5.0"):

@@ -585,6 +585,7 @@ ABLATIONS = [{"backward": False}, {"refinement": False}, {"gating": False}, {"le
 TWO_FRAMES = (frames(2, 3, 32, 48), frames(2, 3, 32, 48, seed=2))
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("ablation", ABLATIONS, ids=str)
 def test_an_ablated_network_is_saved_loaded_and_predicts_what_it_inferred(tmp_path, ablation):
     net = make_tiny_net(**ablation)

@@ -64,6 +64,7 @@ def dinov2():
     return transformers.AutoModel.from_pretrained("facebook/dinov2-small", attn_implementation="eager")
 
 
+@pytest.mark.whole
 @torch.no_grad()
 @pytest.mark.parametrize("name", ["midway_dinov2_v3", "dinov2_small"])
 def test_values_are_those_of_dinov2(dinov2, name):
@@ -83,6 +84,7 @@ def test_external_encoder_gives_its_own_states(tmp_path):
     assert_close((output.hidden_states, output.attentions), (expected.hidden_states, expected.attentions))
 
 
+@pytest.mark.whole
 @torch.no_grad()
 @pytest.mark.parametrize("options", [{}, {"apply_layernorm": False, "reshape_hidden_states": False}])
 def test_backbone_equals_that_of_dinov2(options):
@@ -92,6 +94,7 @@ def test_backbone_equals_that_of_dinov2(options):
     assert_close(output.feature_maps, expected.feature_maps, atol=2e-3, rtol=1e-3)
 
 
+@pytest.mark.whole
 @torch.no_grad()
 @pytest.mark.parametrize("kind", ["DPT", "DepthAnything"])
 def test_depth_equals_that_with_dinov2(kind):

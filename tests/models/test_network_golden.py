@@ -43,6 +43,7 @@ def assert_golden(golden, name, value):
     torch.testing.assert_close(value.double(), torch.from_numpy(golden[name]).double(), rtol=1e-3, atol=1e-4)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("network", ["student", "teacher"])
 @torch.no_grad()
 def test_features_of_every_tapped_block(golden, net, frames, network):
@@ -61,6 +62,7 @@ def test_features_at_other_sizes(golden, net, height, width):
     assert_golden(golden, f"vit_small.teacher.{height}x{width}.feat11", features.last[:, [0, 1, 7, -1]])
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("golden_level", "block"), [(0, 2), (1, 5), (2, 8)])
 def test_motion_of_every_level(golden, motion, golden_level, block):
     index = motion.levels.index(block)
@@ -70,6 +72,7 @@ def test_motion_of_every_level(golden, motion, golden_level, block):
     assert_golden(golden, f"vit_small.lvl{golden_level}.pred", motion.predicted[index][:, TOKENS])
 
 
+@pytest.mark.whole
 @torch.no_grad()
 def test_first_step_of_a_rollout(golden, net, frames, motion):
     sources = torch.cat(frames)

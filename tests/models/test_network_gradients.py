@@ -55,6 +55,7 @@ def test_flow_has_its_true_derivative(frozen, name):
     assert_true_derivative(lambda shift: frozen(name).flow(shifted(-shift / 2), shifted(shift)).flow[:, 0].mean())
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("name", [FLOW_MODEL, "midway_pico"])
 def test_flow_of_clip_has_its_true_derivative(frozen, name):
     def last_flow(shift):
@@ -75,6 +76,7 @@ def test_motion_has_its_true_derivative(frozen, name):
     )
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("name", FLOW)
 def test_gradients_are_finite_on_blank_and_equal_frames(frozen, name):
     frame = shifted(0, 45)
@@ -89,6 +91,7 @@ def test_gradients_are_finite_on_blank_and_equal_frames(frozen, name):
     assert target.grad.isfinite().all()
 
 
+@pytest.mark.whole
 def test_sgd_moves_a_frame_to_the_wanted_flow(frozen):
     shift = torch.tensor(1.0, requires_grad=True)
     optimizer = torch.optim.SGD([shift], lr=0.2)

@@ -96,6 +96,7 @@ def test_subclass_that_takes_only_a_config(monkeypatch):
     assert_close(shared.state_dict(), net.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("name", ["midway_pico", "midway_dinov2_v3"])
 def test_subclass_loads_its_own_layers(name, tmp_path):
     class Classifier(MidwayNetwork):
@@ -181,6 +182,7 @@ def test_training_unasked_warns_once(small):
         small(images)
 
 
+@pytest.mark.whole
 def test_name_follows_the_weights():
     from peft import LoraConfig, get_peft_model
 
@@ -196,6 +198,7 @@ def test_name_follows_the_weights():
     assert name(net) == "midway_pico (finetuned)"
 
 
+@pytest.mark.whole
 def test_two_loads_have_one_hash():
     from datasets.fingerprint import Hasher
 

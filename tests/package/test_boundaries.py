@@ -87,6 +87,7 @@ def test_everyday_use_imports_nothing_that_is_set_apart(tmp_path):
     assert list(filter(is_set_apart, modules)) == []
 
 
+@pytest.mark.whole
 def test_living_code_imports_what_is_set_apart_only_on_first_use():
     files = [*PACKAGE.rglob("*.py"), *(ROOT / "training").rglob("*.py")]
     for file in (file for file in files if SET_APART.isdisjoint(file.relative_to(ROOT).parts)):
@@ -147,6 +148,7 @@ def test_few_storage_files_know_the_network():
         assert [module for module in imported if module.startswith(above)] == [], name
 
 
+@pytest.mark.whole
 def test_no_file_imports_in_a_circle():
     def run_time_imports(node):
         if isinstance(node, ast.Import | ast.ImportFrom):

@@ -175,6 +175,7 @@ def test_every_snippet_of_the_guide_is_run():
     assert {block.language for block in blocks_of(DOCS / "guide.md")} == {"python", "bash run"}
 
 
+@pytest.mark.whole
 def test_the_guide_makes_all_files_that_its_snippets_read(example_files, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     runpy.run_path(str(ROOT / "examples/make_files.py"))

@@ -49,6 +49,7 @@ def test_every_notebook_is_on_the_examples_page_and_on_the_site():
     assert all(f"({name}.ipynb)" in page and f"examples/{name}.ipynb" in site for name in NOTEBOOKS)
 
 
+@pytest.mark.whole
 def test_planning_reaches_the_goal(capsys):
     with torch.enable_grad():  # restores the mode that the script sets
         runpy.run_path(str(EXAMPLES / "plan_by_rollouts.py"))

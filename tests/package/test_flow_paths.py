@@ -1,6 +1,7 @@
 """Everything above the bare network gives one flow."""
 
 import numpy as np
+import pytest
 import torch
 
 import midway_hub as mh
@@ -16,6 +17,7 @@ def chessboard(shift):
     return (board[..., None] + np.random.default_rng(shift).normal(0, 2, (128, 192, 3))).astype(np.uint8)
 
 
+@pytest.mark.whole
 @torch.no_grad()
 def test_all_paths_agree_on_a_chessboard():
     frames = [chessboard(0), chessboard(3)]

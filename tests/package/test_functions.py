@@ -152,6 +152,7 @@ def test_points_are_tracked_from_their_frames(tracks, tmp_path):
     np.testing.assert_allclose(Tracks.load(tracks.save(tmp_path / "a.csv")).positions, tracks.tracks, atol=1e-3)
 
 
+@pytest.mark.whole
 def test_points_may_be_a_grid_a_file_or_a_mask(tmp_path):
     def start(points):
         return next(mh.track(FRAMES, points, model=FLOW_MODEL, size=64, stream=True)).tracks

@@ -161,6 +161,7 @@ def test_initial_weights_have_the_packages_distribution(minimal):
         torch.testing.assert_close(average.state_dict(), trained.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.whole
 def test_steps_have_the_packages_losses_gradients_and_updates(minimal):
     """Thirteen steps cover the frozen last layer, the warm-up and the decay, with drop path and clipping."""
     method, pretraining = both_trainings(minimal, epochs=13)
@@ -197,6 +198,7 @@ def random_batch():
     return torch.randn(2, 4, 3, 32, 32), torch.randn(2, 2, 3, 16, 16), torch.randn(2, 2, 3, 32, 32)
 
 
+@pytest.mark.whole
 def test_resuming_is_exact(minimal, tmp_path):
     _, first = both_trainings(minimal, epochs=13)
     _, resumed = both_trainings(minimal, epochs=13)
@@ -228,6 +230,7 @@ def test_docstring_runs_and_the_package_loads_its_folder(minimal, tmp_path, monk
     torch.testing.assert_close(loaded.infer_motion(frame, next_frame).latents, (*latents.values(),))
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("name", ["saved", "midway_pico", "midway_pico_untrained"])
 @torch.no_grad()
 def test_checkpoints_give_the_packages_outputs(minimal, tmp_path, name):

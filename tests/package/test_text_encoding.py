@@ -60,6 +60,7 @@ def test_the_search_finds_what_depends_on_the_locale():
     assert without_encoding(fine) == []
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("folder", [PACKAGE, TRAINING], ids=lambda folder: folder.name)
 def test_nothing_reads_or_writes_text_by_the_locale(folder):
     files = [file for file in FILES if file.is_relative_to(folder)]

@@ -48,6 +48,7 @@ def few_steps(monkeypatch):
     monkeypatch.setattr(fitting, "STEPS", 40)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("convert", [lambda labels: labels, scribbles], ids=["dense", "scribbles"])
 def test_a_fitted_head_labels_another_image_and_can_be_attached_again(tmp_path, convert):
     net = make_minimal_net()
@@ -64,6 +65,7 @@ def test_a_fitted_head_labels_another_image_and_can_be_attached_again(tmp_path, 
     np.testing.assert_array_equal(mh.segment(image, model=net.attach_head(tmp_path / "head")).labels, labels)
 
 
+@pytest.mark.whole
 def test_fitting_repeats_exactly_in_any_gradient_mode_and_keeps_the_random_state(tmp_path):
     net = make_minimal_net()
     first = fit_examples(net, write(tmp_path))

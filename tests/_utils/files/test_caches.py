@@ -40,6 +40,7 @@ PROGRAMS = {
 }
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_cache_lasts_as_long_as_its_maker(name, tmp_path):
     (tmp_path / "program.py").write_text(START + PROGRAMS[name])

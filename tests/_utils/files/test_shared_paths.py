@@ -74,6 +74,7 @@ def assert_private(folder):
         assert b"jane" not in contents + bytes(file.relative_to(folder)), file
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("command", "later"),
     [
@@ -103,6 +104,7 @@ def test_outputs_find_their_model(project, tmp_path, monkeypatch, command, later
         assert all(Path(moment["video"]).is_file() for moment in facts["moments"])
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     "command",
     [

@@ -65,6 +65,7 @@ def dis():
     return Pipeline(make_peer("dis"), "dis")
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("who", ["midway_pico", "dis"])
 def test_points_follow_the_motion(pico, dis, who):
     pipeline = dis if who == "dis" else Pipeline(pico, who)
@@ -87,6 +88,7 @@ def test_each_frame_is_encoded_once(pico, monkeypatch):
     assert len(passes) == 5
 
 
+@pytest.mark.whole
 def test_points_are_lost_and_recovered(pico):
     pipeline, frames = Pipeline(pico, "pico"), moving(8, (8, 0))
     for frame in frames:

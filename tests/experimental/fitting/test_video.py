@@ -46,6 +46,7 @@ def test_fit_of_sampled_frames(work, tmp_path):
     assert Tracks.load(tmp_path / "tracks.npz").frames.tolist() == [1, 3, 6]
 
 
+@pytest.mark.whole
 def test_fit_tracks_a_shift(tmp_path):
     frames = moving()
     facts = fit_frames(DIS(), frames, tmp_path / "fit", settings=SMALL, size=48)
@@ -116,6 +117,7 @@ def test_killed_fit_leaves_a_saved_state(tmp_path):
     assert torch.load(folder / "state.pt", weights_only=True)["step"] in range(20, 400)
 
 
+@pytest.mark.whole
 def test_fit_and_track_commands(tmp_path):
     write_video(tmp_path / "clip.mp4", moving(), fps=10)
     fit = ["fit-video", str(tmp_path / "clip.mp4"), "-o", str(tmp_path / "fit"), "--flow", "dis", "--size", "48"]

@@ -110,6 +110,7 @@ def test_examples_are_encoded_once(monkeypatch, falling):
     assert encoded == ["1.mp4", "both.mp4"]
 
 
+@pytest.mark.whole
 def test_saved_classifier(tiny_net):
     fitted = mh.classify("both.mp4", examples="train", save_classifier="saved.safetensors", **TOY)
     loaded = mh.classify("both.mp4", classifier="saved.safetensors")
@@ -159,6 +160,7 @@ def test_row_i_belongs_to_input_i(falling, caplog):
     assert [Path(row["file"]).name for row in result.rows()] == ["1.mp4", "frames", "1.mp4"]
 
 
+@pytest.mark.whole
 def test_examples_from_a_table_with_times(falling):
     Path("table.csv").write_text("path,label,time_start,time_end\nboth.mp4,down,0,1\nboth.mp4,up,1,2\n")
     in_memory = {"down": [falling[2]], "up": [falling[2, ::-1]]}
@@ -207,6 +209,7 @@ def test_accuracy_is_a_mean_over_classes_with_three_examples():
     assert "two" in classifier.summary().splitlines()[-1]
 
 
+@pytest.mark.whole
 def test_classifier_survives_training_a_head():
     net = mh.MidwayNetwork.from_pretrained("midway_pico")
     for weight in net.segmentation_head.parameters():
@@ -221,6 +224,7 @@ def test_too_many_examples(monkeypatch):
         mh.classify("both.mp4", examples="train", **TOY)
 
 
+@pytest.mark.whole
 def test_names_without_a_font_are_numbered(caplog):
     unknown = "\U000e0fff"  # unassigned, so that no font has it
     charts = [
@@ -243,6 +247,7 @@ def test_invalid_inputs():
         mh.classify("both.mp4", examples="train", **TOY)
 
 
+@pytest.mark.whole
 def test_command_writes_a_timeline():
     line = "classify both.mp4 --examples train --window 1 -m midway_pico --size 48 --json -o t.csv -o t.mp4 -o t.png"
     done = run_cli(*line.split())
@@ -272,6 +277,7 @@ def test_evaluation_resumes():
     assert again == first
 
 
+@pytest.mark.whole
 def test_classifier_of_a_finetuned_network_needs_that_network():
     net = mh.MidwayNetwork.from_pretrained("midway_pico")
     net.encoder().norm.bias.data += 0.1
@@ -284,6 +290,7 @@ def test_classifier_of_a_finetuned_network_needs_that_network():
     assert mh.classify("both.mp4", classifier=classifier, **TOY | {"model": "tuned"}).label in classifier.names
 
 
+@pytest.mark.whole
 def test_classifier_finds_a_network_saved_again_after_training():
     mh.MidwayNetwork.from_pretrained("midway_pico").save_pretrained("net")
     net = mh.MidwayNetwork.from_pretrained("net")

@@ -32,6 +32,7 @@ def test_a_bug_is_not_damage(error, tmp_path, monkeypatch):
         model_of_record(tmp_path / "flow.json")
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("model", "stored", "count"),
     [

@@ -88,6 +88,7 @@ def test_other_options_take_numpy_integers(shifted):
     assert mh.segment(shifted[0], slide=(16 * two, 16 * two), **TINY).labels.shape == (112, 162)
 
 
+@pytest.mark.whole
 def test_perturb_finds_a_shift(shifted, tmp_path):
     result = mh.perturb(*shifted, at=[(60, 50), (90, 75)])
     assert result.displacement.tolist() == [[28, 0], [28, 0]]

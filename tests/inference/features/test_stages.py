@@ -160,6 +160,7 @@ def checkpoint(net, tmp_path_factory):
     return folder
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("format", ["safetensors", "npz"])
 def test_command_writes_both(net, checkpoint, videos, tmp_path, format):
     options = ["-m", checkpoint, "--size", 32, "--every", 2, "--gap", 3, "--format", format]

@@ -48,6 +48,7 @@ def test_run_lengths_round_trip(share):
     np.testing.assert_array_equal(decode_coco(coco_runs(encode_coco(mask)), (70, 40)), mask)
 
 
+@pytest.mark.whole
 def test_command_writes_what_save_does(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     write_video("clip.mp4", FRAMES, fps=10)

@@ -160,6 +160,7 @@ def test_tracker_keeps_names_until_removal(minimal_net):
     assert tracker.step(FRAMES[1]).names[dog] == "object 1"
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("classes", "keyframes"), [(None, 1), ("all", 2)])
 def test_python_has_the_commands_scores(tmp_path, monkeypatch, classes, keyframes):
     monkeypatch.chdir(tmp_path)

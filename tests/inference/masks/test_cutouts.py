@@ -108,6 +108,7 @@ def test_images_stay_out_of_the_input_folder(tmp_path):
     assert sorted(tmp_path.iterdir()) == files
 
 
+@pytest.mark.whole
 @pytest.mark.filterwarnings("ignore:.*one region")
 @pytest.mark.parametrize("task", ["propagate", "segment", "segment-motion"])
 def test_commands_write_what_save_does(task, tmp_path, monkeypatch):
@@ -135,6 +136,7 @@ def test_commands_write_what_save_does(task, tmp_path, monkeypatch):
     assert [each["file_name"] for each in document["images"]] == sorted(path.name for path in tmp_path.glob("frames/*"))
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("keyframes", [1, 3])
 def test_probabilities_of_a_list_are_close_to_the_confidence(keyframes):
     frames = disc_frames([{1: (30 + 4 * n, 30)} for n in range(4)])[0]

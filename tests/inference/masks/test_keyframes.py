@@ -112,6 +112,7 @@ def large(net, monkeypatch):
     return net
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("step", "options", "expected"), [(0, {}, 7), (3, {}, 7), (3, {"keyframes": 10}, 4)])
 def test_the_default_interval_is_fixed(large, tmp_path, step, options, expected):
     assert encoded_frames(large, with_square(31, step), tmp_path / "clip.mp4", **options)[1] == expected
@@ -125,6 +126,7 @@ def test_the_default_keyframes_are_on_both_sides_of_a_cut(large, tmp_path):
     np.testing.assert_array_equal(result.labels[[0, 5, 11, 12, 15]], every_frame.labels[[0, 5, 11, 12, 15]])
 
 
+@pytest.mark.whole
 def test_a_brief_object_in_a_pan_is_found(large, tmp_path):
     scene = np.tile(np.hstack([pan(1)[0], pan(1)[0][:, ::-1]]), (2, 3, 1)) // 2 * np.uint8([1, 0, 1])
     frames = [scene[:, number : number + 256].copy() for number in range(17)]
@@ -134,6 +136,7 @@ def test_a_brief_object_in_a_pan_is_found(large, tmp_path):
     assert (result.labels[5:11, 54:66, -8:] == 1).mean() > 0.9
 
 
+@pytest.mark.whole
 def test_a_small_thing_that_shows_briefly_is_found(large, tmp_path):
     frames = with_square(31, 0)
     for frame in frames[18:24]:
@@ -189,6 +192,7 @@ def test_a_folder_of_adaptive_keyframes_continues(large, tmp_path, monkeypatch, 
     assert record["finished with adaptive keyframes"] == {"keyframes": [5, 15], "files": ["a.mp4"]}
 
 
+@pytest.mark.whole
 def test_a_folder_resumes_with_its_interval_and_gives_the_same_labels(net, tmp_path):
     write_video(tmp_path / "clip.mp4", pan(4), fps=12)
     sources = find_clips(tmp_path / "clip.mp4").items

@@ -77,6 +77,7 @@ def test_repeated_frames_get_the_same_masks():
     np.testing.assert_array_equal(moving_masks(frames.repeat(2, 0)), masks.repeat(2, 0))
 
 
+@pytest.mark.whole
 def test_autocast_changes_nothing():
     with torch.autocast("cpu"):
         masks = moving_masks(moving_square(2))

@@ -21,6 +21,7 @@ FRAMES = np.stack([SCENE[:, 4 * number :][:, :96] for number in range(8)])
 TRUTH = FRAMES[..., 0] > FRAMES[..., 2]
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("name", ["dino", "cropmae"])
 def test_flow_carries_masks_between_keyframes(name):
     encoded = []
@@ -177,6 +178,7 @@ def test_class_map_names_its_algorithm(caplog):
         PropagateOptions(LABELS[0], tracker=True, keyframes=1)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("later", "object_id", "warns"), [(2, None, False), (1, None, True), (1, 1, False), (1, 2, True)]
 )

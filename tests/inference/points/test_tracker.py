@@ -19,6 +19,7 @@ def follow(frames, mask, model):
     return np.stack([tracker.step(frame).mask(1) for frame in frames])
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("method", ["flow", "similarity"])
 def test_point_tracker_equals_track(method):
     expected = mh.track(FRAMES, [(30, 30, 0), (117, 65, 1)], model=FLOW_MODEL, method=method, size=64, progress=False)
@@ -29,6 +30,7 @@ def test_point_tracker_equals_track(method):
     np.testing.assert_allclose([tracker.step(frame).tracks for frame in FRAMES[1:]], expected.tracks[1:], atol=1e-3)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("task", "prompt"), [("track", [(30, 30)]), ("propagate", LABELS[0] == 1)])
 @pytest.mark.parametrize(("batch", "frames_read"), [(None, 2), (3, 3)])
 def test_stream_is_read_ahead_only_on_request(task, prompt, batch, frames_read):
@@ -187,6 +189,7 @@ def test_separate_things_in_one_mask_stay(distance):
     assert overlap(follow(frames, labels[0] > 0, "midway_pico")[-1], labels[-1] > 0) > 0.8
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("region", [np.s_[0, 0], np.s_[:], np.s_[50]])
 def test_degenerate_masks(region):
     mask = np.zeros_like(LABELS[0], bool)

@@ -247,6 +247,7 @@ def net():
     return make_tiny_net(depth=3, levels=(1,))
 
 
+@pytest.mark.whole
 def test_an_index_grows_by_new_videos_and_passes_over_those_that_cannot_be_read(net, tmp_path):
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
@@ -301,6 +302,7 @@ def test_only_the_last_process_writes_the_table(net, tmp_path, monkeypatch):
     assert (tmp_path / "index" / TABLE).stat().st_mtime_ns == written
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("count", [1, 3])
 def test_few_windows_store_few_axes(net, tmp_path, monkeypatch, count):
     clips = [write_clip(tmp_path / f"{frames}.mp4", frames, rate=2) for frames in range(2, 3 + count)]
@@ -472,6 +474,7 @@ def test_a_time_is_read_as_people_write_it(tmp_path):
     assert clip_and_time(str(tmp_path / "a@5")) == (str(tmp_path / "a@5"), None)
 
 
+@pytest.mark.whole
 def test_earlier_index_keeps_its_descriptor(net, tmp_path):
     clips = [write_clip(tmp_path / f"{count}.mp4", count, rate=2) for count in (4, 5)]
     folder = tmp_path / "index"

@@ -556,6 +556,7 @@ def test_a_flo5_that_announces_what_was_never_written_is_refused(tmp_path, optio
         read_flow(path)
 
 
+@pytest.mark.whole
 def test_a_flo5_of_which_a_part_was_never_written_is_refused(tmp_path):
     def make(_, file):
         made = file.create_dataset("flow", (300, 100, 2), "f4", chunks=(100, 100, 2), compression="gzip")

@@ -76,6 +76,7 @@ def read_colours(path, **options):
         return video.get_frames([1])[0, 8, 8::16].astype(int)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("reader", ["auto", "decord", "torchcodec"])
 @pytest.mark.parametrize("transfer", [PQ, HLG])
 def test_hdr_is_tone_mapped(tmp_path, transfer, reader):
@@ -98,6 +99,7 @@ def test_training_reads_tone_mapped_frames(tmp_path):
     np.testing.assert_allclose(pair.first[8, 8::16], COLOURS, atol=5)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("transfer", "primaries"), [(PQ, 1), (HLG, 12)])
 def test_hdr_follows_its_primaries(tmp_path, transfer, primaries):
     channels = ycbcr(hdr_signal(SCENE, transfer, primaries), BT709_LUMA)
@@ -105,6 +107,7 @@ def test_hdr_follows_its_primaries(tmp_path, transfer, primaries):
     np.testing.assert_allclose(read_colours(path), COLOURS, atol=5)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("transfer", "primaries"), [(14, 9), (13, 12)])
 def test_wide_gamut_is_converted(tmp_path, transfer, primaries):
     if transfer == 13:  # sRGB

@@ -154,6 +154,7 @@ def lamp_clip(lamp=3900, length=40):
     return frames
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("lamp", "white"), [(3900, 4095), (60000, 65535)])
 def test_one_scale_for_files(tmp_path, lamp, white):
     frames = lamp_clip(lamp)

@@ -286,6 +286,7 @@ def test_threads_may_share_a_folder(clip, kept):
     assert only_list(kept).name[0] != "."
 
 
+@pytest.mark.whole
 def test_processes_may_share_a_folder(clip, kept):
     program = (
         "import sys\nfrom midway_hub.media.video import open_video\n"
@@ -327,6 +328,7 @@ def test_a_worker_process_finds_what_another_kept(clip, kept):
     assert only_list(kept)
 
 
+@pytest.mark.whole
 def test_the_processes_and_restarts_of_a_run_share_the_lists_in_its_directory(tmp_path, clip, walks, monkeypatch):
     def one_step(run, interrupt):
         next(iter(run.batches.iterate(0, 1)))

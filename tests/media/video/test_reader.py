@@ -377,6 +377,7 @@ def test_closing_waits_for_what_is_being_decoded(clip):
             next(batches)
 
 
+@pytest.mark.whole
 def test_a_thread_goes_on_reading_when_the_main_one_is_done(clip):
     code = (
         "import sys, threading\n"
@@ -391,6 +392,7 @@ def test_a_thread_goes_on_reading_when_the_main_one_is_done(clip):
     assert ran.stdout == "60\n", ran.stderr
 
 
+@pytest.mark.whole
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork here")
 def test_a_forked_child_is_told_that_it_cannot_go_on_with_a_stream(clip):
     with open_video(clip, num_threads=1) as reader:

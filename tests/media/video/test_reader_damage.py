@@ -44,6 +44,7 @@ def assert_only_right_frames(frames: dict[int, np.ndarray], clean: Path) -> None
     assert wrong == []
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize("order", ["forward", "backward", "random", "damage first"])
 @pytest.mark.parametrize("threads", [1, 2])
@@ -105,6 +106,7 @@ def test_a_picture_that_the_decoder_passes_over_spoils_what_refers_to_it(tmp_pat
     assert_only_right_frames(frames, clean)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("codec", "part", "spoilt"), [("mpeg4", 2, {19, *range(20, 30)} - {21}), ("mjpeg", 2, {20}), ("libx265", 1, None)]
 )
@@ -150,6 +152,7 @@ def test_streaming_stops_with_an_error_at_damage(tmp_path):
             next(batches)
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("name", ["clip.mp4", "clip.mkv"])
 @pytest.mark.parametrize("options", [X264, NO_B_FRAMES], ids=["B-frames", "no B-frames"])
@@ -266,6 +269,7 @@ def test_a_file_that_is_replaced_while_open_is_noticed(tmp_path):
             reader.get_frames([50])
 
 
+@pytest.mark.whole
 def test_opening_many_videos_leaves_no_files_open(tmp_path):
     if not Path("/proc/self/fd").exists():
         pytest.skip("needs /proc to count open files")

@@ -63,6 +63,7 @@ def made(tmp_path_factory):
     return make
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize("clip", CLIPS)
 def test_frames_in_random_order_are_the_ones_asked_for(made, clip):
@@ -79,6 +80,7 @@ def test_streaming_gives_every_frame_once(made, clip):
         assert [n for _, frames in reader.iterate(batch=7) for n in numbers_of(frames)] == list(range(60))
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("clip", ["B-frames.mp4", "open GOP.mp4", "HEVC open GOP.mp4", "VP9.webm", "intra refresh.mp4"])
 def test_threads_change_nothing(made, clip):
     order = np.random.default_rng(2).permutation(60).tolist()
@@ -87,6 +89,7 @@ def test_threads_change_nothing(made, clip):
         assert [number_of(three.get_frames([n])[0]) for n in order] == order
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize("name", [name for name in READERS if name != "pyav"])
 @pytest.mark.parametrize("clip", CLIPS)
@@ -114,12 +117,14 @@ def _number_or_error(reader: FrameReader, number: int) -> int | str:
         return "error"
 
 
+@pytest.mark.whole
 def test_times_are_those_of_the_frames(made):
     for clip in ("variable rate.mp4", "variable rate.mkv"):
         with open_video(made(clip)) as reader:
             np.testing.assert_allclose(reader.timestamps, (np.array(UNEVEN) - UNEVEN[0]) / 30, atol=1e-3)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("first", [1, 5, 12, 17])
 def test_frames_that_an_edit_list_hides_are_not_counted(made, tmp_path, first):
     source = made("B-frames.mp4")
@@ -198,6 +203,7 @@ def test_a_change_of_size_within_a_stream_is_scaled_to_the_first_size(tmp_path):
         assert numbers_of(frames) == list(range(24))
 
 
+@pytest.mark.whole
 def test_a_container_that_gives_other_packets_after_seeking_is_read_from_its_start(tmp_path):
     path = write_clip(tmp_path / "long.mpg", 120, codec="mpeg2video", options={"g": "12", "bf": "2"})
     with open_video(path, num_threads=1) as reader:

@@ -95,6 +95,7 @@ def case(clip: str, *before: str):
     return pytest.param(*before, clip, marks=marks)
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=8)
 @pytest.mark.parametrize("clip", [case(clip) for clip in SOUND])
 def test_a_video_has_the_frames_and_times_that_ffmpeg_puts_out(sample_videos, clip):
@@ -106,6 +107,7 @@ def test_a_video_has_the_frames_and_times_that_ffmpeg_puts_out(sample_videos, cl
         assert reader.fps == pytest.approx(len(times) / reader.duration)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("name", "clip"), [case(clip, name) for name in READERS for clip in SOUND if clip not in REFUSED.get(name, {})]
 )
@@ -159,6 +161,7 @@ def test_the_automatic_choice_reports_damage(sample_videos):
             assert READERS[reader.name].reports_damage
 
 
+@pytest.mark.whole
 def test_a_damaged_video_gives_its_sound_frames_and_an_error_for_each_other(sample_videos):
     times, _ = decode_from_start(sample_videos, DAMAGED)
     with open_clip(sample_videos, DAMAGED, num_threads=1) as reader:

@@ -107,6 +107,7 @@ def assert_same_pixels(path, threads, count=None):
             assert np.array_equal(reader.get_frames(numbers), truth[numbers]), numbers
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=6)
 @pytest.mark.parametrize("name", SKIPPING | OTHERS)
 @pytest.mark.parametrize("threads", [1, 3])
@@ -120,6 +121,7 @@ def test_pixels_equal_a_full_decode(tmp_path, packets, name, threads):
     assert not packets["inspections"] or name == "intra refresh.mp4"
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("first", [1, 6, 27])
 def test_pixels_behind_an_edit_list(tmp_path, packets, first):
     source = make(tmp_path, "pyramid.mp4")
@@ -151,6 +153,7 @@ def test_single_frames_in_order_are_decoded_once(tmp_path, packets):
     assert (packets["decoded"], packets["skipped"]) == (FRAMES, 0)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("name", ["pyramid.mp4", "HEVC open GOP.mp4"])
 @pytest.mark.parametrize("damage", ["header", "data", "unit type"])
 def test_skipping_hides_no_damage_that_matters(tmp_path, name, damage):

@@ -64,6 +64,7 @@ def test_a_webm_plays_the_same_frames(tmp_path):
         assert numbers_of(video.get_frames(range(12))) == list(range(12))
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("fps", "duration"), [(12, 80), (25, 40), (50, 20)])
 def test_a_gif_shows_the_same_frames_at_their_rate(tmp_path, fps, duration):
     frames = [numbered_frame(number)[:95, :127] for number in range(9)]
@@ -105,6 +106,7 @@ def test_a_gif_of_a_fast_clip_drops_frames_and_says_so(tmp_path, caplog):
         assert numbers_of(video.get_frames(range(len(video)))) == [0, 2, 4, 6]
 
 
+@pytest.mark.whole
 def test_a_forked_worker_writes_a_video_after_its_parent_did(tmp_path):
     code = """
 import multiprocessing
@@ -125,6 +127,7 @@ UNEVEN = [0, 0.04, 0.08, 0.5, 2, 2.04, 5, 8]
 """A screen that moves now and then: when its seven frames are shown, and when the last one goes."""
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("ending", ["mp4", "webm", "gif"])
 def test_frames_that_come_unevenly_are_shown_when_they_came(tmp_path, ending):
     frames = [numbered_frame(number) for number in range(7)]

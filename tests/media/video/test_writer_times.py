@@ -34,6 +34,7 @@ COMMANDS = {
 }
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize("every", [1, 2])
 @pytest.mark.parametrize("name", COMMANDS)

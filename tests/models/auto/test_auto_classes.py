@@ -66,6 +66,7 @@ def test_the_order_of_imports_does_not_matter(saved, first):
     assert (ran.returncode, ran.stdout.split()) == (0, ["MidwayNetwork", "MidwayImageProcessor"]), ran.stderr
 
 
+@pytest.mark.whole
 def test_all_doors_give_equal_features(saved, tmp_path):
     net, folder = saved
     images = torch.randn(2, 3, 48, 64)
@@ -78,6 +79,7 @@ def test_all_doors_give_equal_features(saved, tmp_path):
         torch.testing.assert_close(feature_map, layer)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("batch_size", [1, 2])
 def test_the_feature_extraction_pipeline_runs(saved, batch_size):
     net, folder = saved
@@ -141,6 +143,7 @@ def test_upernet_runs_and_trains_on_our_backbone(saved):
     assert model.backbone.teacher.pos_embed.grad.abs().sum() > 0
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("stored", ["float16", "bfloat16", "float64"])
 def test_upernet_on_a_backbone_whose_weights_are_stored_in_another_precision(saved, stored):
     _, folder = saved
@@ -169,6 +172,7 @@ def test_a_backbone_asked_for_in_a_precision_is_made_in_it(saved):
     assert AutoBackbone.from_config(config, dtype=torch.bfloat16).dtype == torch.bfloat16
 
 
+@pytest.mark.whole
 def test_auto_classes_open_registry_names_without_asking_the_network(monkeypatch, tmp_path):
     monkeypatch.setattr("socket.socket.connect", lambda *_: pytest.fail("the network was asked"))
     monkeypatch.chdir(tmp_path)
@@ -222,6 +226,7 @@ def test_the_segmentation_pipeline_gives_the_masks_of_the_head(monkeypatch, tmp_
         assert np.array_equal(mask, labels == expected.classes.index(name))
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("task", ["image-segmentation", "image-feature-extraction"])
 def test_pipelines_batch_images_of_any_sizes(task):
     run = pipeline(task, model="midway_pico", device="cpu")
@@ -235,6 +240,7 @@ def test_pipelines_batch_images_of_any_sizes(task):
             np.testing.assert_allclose(batched, run(image), atol=1e-4)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("weights", ["random", "state_dict", "from_pretrained"])
 def test_random_backbone_warns_once(weights, checkpoint, tmp_path):
     backbone = MidwayBackbone.from_pretrained(checkpoint, out_indices=[1, 2, 3, 4], reshape_hidden_states=False)
@@ -252,6 +258,7 @@ def test_random_backbone_warns_once(weights, checkpoint, tmp_path):
     assert ["load_state_dict" in str(each.message) for each in caught] == [True] * (weights == "random")
 
 
+@pytest.mark.whole
 def test_auto_classes_open_encoders():
     name = "timm:test_vit@untrained"
     assert AutoModel.from_pretrained(name).config.depth == AutoConfig.from_pretrained(name).depth == 6

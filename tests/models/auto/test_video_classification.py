@@ -79,6 +79,7 @@ def scores(results):
     return [[each["score"] for each in sorted(row, key=lambda each: each["label"])] for row in results]
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("name", ["tokens", "warping"])
 def test_classifier_reads_the_clip_embedding(checkpoints, videos, name):
     model = AutoModelForVideoClassification.from_pretrained(checkpoints / name)
@@ -139,6 +140,7 @@ def test_finetuned_encoder_is_saved(model, checkpoints, videos, tmp_path, method
     np.testing.assert_allclose(result.probabilities, expected, atol=1e-3)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("name", ["tokens", "warping"])
 @pytest.mark.parametrize("precision", ["float32", "autocast", "bfloat16"])
 def test_trainable_weights_get_finite_gradients(checkpoints, name, precision):
@@ -154,6 +156,7 @@ def test_trainable_weights_get_finite_gradients(checkpoints, name, precision):
     assert all(each is not None and each.isfinite().all() and each.any() for each in gradients)
 
 
+@pytest.mark.whole
 @pytest.mark.skipif(not is_supported(), reason="needs a CUDA build of torch")
 def test_step_on_a_gpu(model):
     clips = torch.randn(2, 2, 3, SIZE, SIZE)
@@ -278,6 +281,7 @@ def test_wrong_section_lengths(model, lengths):
         model(torch.randn(1, 3, 3, SIZE, SIZE), section_lengths=torch.tensor(lengths))
 
 
+@pytest.mark.whole
 @pytest.mark.matrix
 @pytest.mark.parametrize("way", ["id2label", "config"])
 @pytest.mark.parametrize("names", [["up", "down"], ["left", "down"], ["down", "left", "up"], ["fall", "rise"]])
@@ -303,6 +307,7 @@ def test_assigned_names_cannot_swap(model):
         model(torch.randn(1, 2, 3, SIZE, SIZE))
 
 
+@pytest.mark.whole
 def test_earlier_problem_type(model, tmp_path):
     clips = torch.randn(1, 2, 3, SIZE, SIZE)
     model(clips, labels=torch.tensor([1]))
@@ -317,6 +322,7 @@ def test_earlier_problem_type(model, tmp_path):
     assert mh.MidwayNetwork.from_pretrained(tmp_path).config.problem_type is None
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("bias", "labels"), [([9, 9], ["down", "up"]), ([-9, 9], ["up"]), ([-9, -9], [])])
 def test_several_labels_are_those_above_a_half(model, videos, tmp_path, bias, labels):
     model.video_processor = AutoVideoProcessor.from_pretrained("midway_pico", size=SIZE, num_frames=2)
@@ -333,6 +339,7 @@ def test_several_labels_are_those_above_a_half(model, videos, tmp_path, bias, la
     assert row["label"] == "; ".join(labels)
 
 
+@pytest.mark.whole
 def test_pipeline_needs_the_adapters_settings(model, videos, tmp_path):
     model.video_processor = AutoVideoProcessor.from_pretrained(model.name_or_path, size=SIZE, num_frames=3)
     config = LoraConfig(target_modules=["qkv"], modules_to_save=["classifier"], init_lora_weights=False)

@@ -56,6 +56,7 @@ def test_heatmaps_match_autograd(net):
         perturbation_heatmaps(net, motion, score="norm")
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("entry", ["raw", "projected"])
 def test_dpt_head(entry, tmp_path):
     head = {"layer_dims": [4] * 4, "feature_dim": 4, "last_dim": 4, "midway_entry": entry}

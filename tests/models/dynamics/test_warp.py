@@ -40,6 +40,7 @@ def small_method(**settings):
     return make_method("latent_dynamics", {"base_lr": 0.64, "warmup_epochs": 0, **settings}, SMALL, length, views=views)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("grid", "dtype"), [((16, 16), torch.float32), ((12, 21), torch.bfloat16), ((19, 14), torch.float16)]
 )
@@ -66,6 +67,7 @@ def test_a_patch_that_leaves_the_frame_peaks_at_the_edge_it_crossed():
     assert bundled().dynamics.transport(latents, (4, 5))[0, 9].argmax() == 9
 
 
+@pytest.mark.whole
 def test_training_finds_the_positions_and_predicts_better_and_the_export_loads(tmp_path):
     method, positions, outputs = small_method(), 2 * torch.randn(37, 64), []
     optimizer = method.make_optimizer()

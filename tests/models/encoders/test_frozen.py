@@ -288,6 +288,7 @@ def test_short_names_stand_for_what_their_publishers_have(monkeypatch):
         MidwayNetwork.from_pretrained("dinov2_smal")
 
 
+@pytest.mark.whole
 def test_siglip_and_dinov3_are_read_patch_by_patch(tmp_path):
     torch.manual_seed(0)
     siglip = SiglipVisionModel(SiglipVisionConfig(**SMALL, image_size=64, intermediate_size=96))

@@ -43,6 +43,7 @@ def damage(file, kind):
     os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("name", [DINOV2, DINO])
 def test_encoder_equals_that_of_its_library(name, monkeypatch):
     source = known_source(name)
@@ -57,6 +58,7 @@ def test_encoder_equals_that_of_its_library(name, monkeypatch):
     assert not any(weight.requires_grad or weight.is_inference() for weight in encoder.parameters())
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("kind", ["truncated", "changed"])
 def test_damaged_file_is_removed(weights, tmp_path, kind):
     damage(weights, kind)
@@ -65,12 +67,14 @@ def test_damaged_file_is_removed(weights, tmp_path, kind):
     assert not weights.exists()
 
 
+@pytest.mark.whole
 def test_damaged_name_is_refused(weights, tmp_path):
     damage(weights, "renamed")
     with pytest.raises(ValueError, match=r"layernorm\.bias"):
         load(tmp_path)
 
 
+@pytest.mark.whole
 def test_weights_do_not_map_the_file(weights, tmp_path):
     net = load(tmp_path)
     with weights.open("r+b") as file:
@@ -78,6 +82,7 @@ def test_weights_do_not_map_the_file(weights, tmp_path):
     assert net.encoder().has_published_weights()
 
 
+@pytest.mark.whole
 def test_other_pinned_weights_are_refused(weights, tmp_path):
     source = replace(known_source(DINOV2), revision=weights.parent.name, sha256=known_source(DINO).sha256)
     with pytest.raises(CorruptWeightsError):

@@ -41,6 +41,7 @@ def test_frames_of_a_batch_are_independent(toy):
     torch.testing.assert_close(encoder.through(tokens, [0])[0][:1], encoder.through(tokens[:1], [0])[0])
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("write", [lambda weight: weight.data.neg_(), lambda weight: weight[3, 5].add_(50)])
 def test_follows_changed_weights(toy, write):
     images = torch.randn(1, 3, 16, 24)
@@ -51,6 +52,7 @@ def test_follows_changed_weights(toy, write):
     torch.testing.assert_close(after, copy.deepcopy(toy).encode(images).last)
 
 
+@pytest.mark.whole
 def test_follows_adapters_and_hooks(toy):
     from peft import LoraConfig, get_peft_model
 
@@ -69,11 +71,13 @@ def test_follows_adapters_and_hooks(toy):
     assert calls == [1]
 
 
+@pytest.mark.whole
 def test_calling_the_encoder_is_quantised_too(toy):
     images = torch.randn(1, 3, 16, 24)
     torch.testing.assert_close(toy.encoder()(images), toy.encode(images).cls, atol=0, rtol=0)
 
 
+@pytest.mark.whole
 def test_copies_and_new_weights(toy):
     images = torch.randn(1, 3, 16, 24)
     before = toy.encode(images).last
@@ -84,6 +88,7 @@ def test_copies_and_new_weights(toy):
     assert not torch.allclose(copied.encode(images).last, before, atol=0.1)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     "call",
     [

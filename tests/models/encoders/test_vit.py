@@ -49,6 +49,7 @@ def test_a_grid_of_as_many_patches_but_another_form_is_resized():
     assert not torch.equal(resize_position_embedding(embedding, 14, (7, 28)), embedding)
 
 
+@pytest.mark.whole
 def test_at_224_the_encoder_is_timms_vit_small():
     timm_model = vit_small_patch16_224(num_classes=0).eval()
     with torch.device("meta"):
@@ -85,6 +86,7 @@ def test_cls_equals_the_first_token(changes, checkpointing):
     torch.testing.assert_close(run(encoder.cls), run(lambda x: encoder.tokens(x, [config.depth - 1])[0][:, 0]))
 
 
+@pytest.mark.whole
 def test_encoder_has_the_published_number_of_parameters():
     count = sum(parameter.numel() for parameter in MidwayEncoder(MidwayConfig()).parameters())
     assert round(count / 1e6, 2) == 21.67

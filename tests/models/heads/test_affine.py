@@ -97,6 +97,7 @@ def test_lucas_kanade_on_larger_cells_finds_a_subpixel_shift():
 
 # Estimates by the width of their grid: 6 per coarse iteration, 3 per local step, 1 for the detail step and 1 for the
 # start of the finest level
+@pytest.mark.whole
 @pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(
     ("side", "networks", "updates", "estimates", "matched"),
@@ -127,6 +128,7 @@ def test_levels_too_large_for_all_pairs_matching_go_without_it(monkeypatch):
     assert sequence.fine[-1].isfinite().all()
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("updates", [1, 3])
 @pytest.mark.parametrize("size", [(1, 1), (37, 61), (168, 88), (9, 2100)])

@@ -30,6 +30,7 @@ def test_matched_level(size, level):
     assert matched_level(size) == level
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize("dynamics", [False, True])
 @pytest.mark.parametrize("updates", [1, 3])
@@ -43,12 +44,14 @@ def test_batch_and_clip_agree_at_any_size(size, updates, dynamics):
     assert (clip - batch).abs().median() < 0.01  # a tie between two matches may fall either way
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("updates", "count", "finest"), [(1, 9, 16), (2, 12, 32), (3, 14, 32)])
 def test_updates_add_a_level_and_then_iterations(updates, count, finest):
     sequence, _, _ = flow_sequence(network(), *smooth_frames(2, (64, 64)).split(1), updates=updates)
     assert (len(sequence.coarse), sequence.coarse[-1].shape[-1]) == (count, finest)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
 def test_other_precisions(dtype):
     net = network(dynamics=True).to(dtype)
@@ -57,6 +60,7 @@ def test_other_precisions(dtype):
     assert output.flow.isfinite().all()
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("dynamics", [False, True])
 def test_flow_depends_on_the_latents_only_if_it_reads_them(dynamics):
     net = network(dynamics=dynamics)

@@ -97,6 +97,7 @@ def run(program, line, **places):
     return json.loads(done.stdout)
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(("task", "kind"), HEADS)
 def test_a_saved_network_and_a_saved_head_give_the_same_results(task, kind, saved, tmp_path):
@@ -112,6 +113,7 @@ def test_a_saved_network_and_a_saved_head_give_the_same_results(task, kind, save
     torch.testing.assert_close(result(net, task, *frames), expected)
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(("task", "kind"), HEADS)
 def test_threads_do_not_mix_their_frames(task, kind):
@@ -123,6 +125,7 @@ def test_threads_do_not_mix_their_frames(task, kind):
     torch.testing.assert_close(together, alone, atol=1e-3, rtol=1e-3)
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(("task", "kind"), HEADS)
 def test_training_accepts_the_head_and_reaches_its_weights(task, kind):
@@ -175,6 +178,7 @@ def test_a_command_writes_its_output(task, kind, name, saved, clip, tmp_path, mo
     assert any(path.is_file() and path.stat().st_size for path in tmp_path.rglob("*"))
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("kind", [kind for task, kind in HEADS if task == "flow"])
 def test_the_flow_command_writes_the_networks_flow(kind, saved, clip, tmp_path):

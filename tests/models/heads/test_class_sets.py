@@ -147,6 +147,7 @@ def test_head_without_groups():
     assert "fine_classes" not in net.config.segmentation_head  # earlier releases refuse unknown keys
 
 
+@pytest.mark.whole
 def test_classes_chosen_at_loading(tmp_path):
     with_head(**GROUPED).save_pretrained(tmp_path / "saved")
     assert tuple(MidwayNetwork.from_pretrained(tmp_path / "saved").config.id2label.values()) == GROUPS

@@ -253,6 +253,7 @@ def test_updates_start_from_what_is_given(net):
     assert (sequence.coarse[0] - still.coarse[0]).mean() > 1  # 16 pixels are 2 cells
 
 
+@pytest.mark.whole
 @pytest.mark.matrix
 @pytest.mark.parametrize("target_network", ["shared", "ema"])
 @pytest.mark.parametrize("both", [False, True])

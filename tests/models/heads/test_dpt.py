@@ -145,6 +145,7 @@ def test_flow_of_a_bfloat16_head_is_finer_than_bfloat16(how):
 # -- what it reads -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.whole
 def test_the_inputs_come_in_the_papers_order():
     net, (source, target) = flow_net(**DEEP), pair(32, 48)
     motion = net.infer_motion(source, target)
@@ -201,6 +202,7 @@ def test_patch_tokens_lie_on_the_grid_row_by_row_without_cls():
 # -- flow of frames ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("size", "target_network"),
     [
@@ -357,6 +359,7 @@ def test_a_tile_without_whole_patches_is_refused(net, tile):
         net.flow(*pair(64, 96), tile=tile)
 
 
+@pytest.mark.whole
 def test_a_head_can_say_that_flow_is_estimated_in_tiles(net):
     frames = pair(96, 128)
     whole = net.flow(*frames)
@@ -389,6 +392,7 @@ def without_gradient(net):
     return {name for name, parameter in net.named_parameters() if parameter.grad is None or not parameter.grad.any()}
 
 
+@pytest.mark.whole
 def test_gradients_reach_all_of_a_shared_network_but_what_no_prediction_reads():
     idle = without_gradient(flow_net(**DEEP, target_network="shared"))
     assert all(name.startswith("dynamics.levels.2.backward_ema.") for name in idle)
@@ -401,6 +405,7 @@ def test_gradients_stay_out_of_the_moving_averages():
     assert any(name.startswith("teacher.") for name in idle)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("tile", [None, "training"])
 def test_gradients_reach_both_frames_through_padding_and_tiles(tile):
     net = flow_net(target_network="shared")
@@ -422,6 +427,7 @@ def test_flow_compiles_whole():
     assert counter.frame_count == 1
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_half_precision_follows_float32(net, dtype):
     source, target = pair(50, 40)
@@ -476,6 +482,7 @@ def test_sharing_the_encoder_keeps_the_head(net):
     assert shared.flow(*pair(32, 48)).flow.isfinite().all()
 
 
+@pytest.mark.whole
 def test_transformers_loads_a_network_with_its_head(tmp_path, net):
     from transformers import AutoModel
 
@@ -486,6 +493,7 @@ def test_transformers_loads_a_network_with_its_head(tmp_path, net):
     torch.testing.assert_close(backbone(frames(32, 48)).feature_maps[0], net.encode(frames(32, 48)).last)
 
 
+@pytest.mark.whole
 def test_half_precision_weights_are_saved_and_loaded(tmp_path):
     half = flow_net(target_network="shared").half()
     half.save_pretrained(tmp_path)
@@ -521,6 +529,7 @@ def count_encodings(net, monkeypatch):
     return seen
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("target_network", ["shared", "ema"])
 @pytest.mark.parametrize(
@@ -545,6 +554,7 @@ def test_flow_of_a_clip_is_that_of_its_pairs(target_network, size, options):
             assert one.flow.abs().max() > 0.01
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("options", "windows"), [({}, 1), ({"tile": (32, 32)}, 12), ({"tile": (32, 32), "overlap": 0.0}, 6)]
 )

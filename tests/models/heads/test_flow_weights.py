@@ -27,8 +27,9 @@ def pair():
     return PhotographedFlow()[0]
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=4)
-@pytest.mark.parametrize("level", [None, *(pytest.param(level, marks=pytest.mark.whole) for level in (0, 128, 255))])
+@pytest.mark.parametrize("level", [None, 0, 128, 255])
 def test_two_equal_frames_give_no_flow(bundled, pair, level):
     frame = pair.first[:360, :480] if level is None else np.full((360, 480, 3), level, np.uint8)
     assert np.linalg.norm(mh.flow(frame, frame, model=bundled).flow, axis=2).mean() < 0.1
@@ -44,6 +45,7 @@ def test_strong_expansion_is_followed_also_where_pixels_leave_the_frame(bundled,
     assert errors[:, :40].mean() < 0.25 * np.linalg.norm(truth[:, :40], axis=2).mean()
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=2)
 def test_a_road_with_shadows_moves_down_to_the_bonnet(bundled, sample_videos):
     with open_video(sample_videos / "udacity_highway_720p.mp4") as video:
@@ -53,6 +55,7 @@ def test_a_road_with_shadows_moves_down_to_the_bonnet(bundled, sample_videos):
     assert abs(np.median(down[700:])) < 3
 
 
+@pytest.mark.whole
 def test_it_beats_dis_on_photographs_and_its_uncertainty_ranks_its_errors(bundled, pair):
     frames = torch.from_numpy(np.stack([pair.first, pair.second])).permute(0, 3, 1, 2) / 255
     output = bundled.flow(*bundled.image_processor.normalisation(frames).split(1))
@@ -64,6 +67,7 @@ def test_it_beats_dis_on_photographs_and_its_uncertainty_ranks_its_errors(bundle
     assert errors[uncertainty < np.median(uncertainty)].mean() < 0.5 * errors.mean()
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("subject_step", "pan"), [(2, -8), (-1, 14), (30, 0)])
 def test_default_keeps_a_small_subject(pair, subject_step, pan):
     subject = np.asarray(Image.fromarray(pair.first[150:390, 200:560]).resize((36, 24), Image.Resampling.BOX))

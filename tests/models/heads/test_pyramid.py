@@ -44,6 +44,7 @@ def test_the_soft_peak_is_the_mean_place_under_a_softmax():
     torch.testing.assert_close(soft_peak(volume, 1), torch.stack([x, y], 1))
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("size", [(1, 1), (37, 61), (168, 88), (9, 300)])
 def test_pairs_of_any_size_give_alone_what_they_give_in_a_batch_and_in_a_clip(net, size):
     frames = F.interpolate(noise(3, 3, 8, 8), size, mode="bilinear")
@@ -60,6 +61,7 @@ def test_training_both_ways_pairs_every_level_with_the_other_frame(net):
     torch.testing.assert_close(both[1:], predict_flow(net, target, source), atol=0.01, rtol=0)
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float16"])
 @pytest.mark.parametrize("shift", [0, 3, 30])

@@ -24,6 +24,7 @@ def as_raft_sees(frames):
     return 2 * (frames * std + mean) - 1
 
 
+@pytest.mark.whole
 @torch.no_grad()
 def test_with_the_same_weights_it_gives_torchvisions_flow(net):
     torch.manual_seed(1)

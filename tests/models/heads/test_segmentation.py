@@ -357,6 +357,7 @@ def test_gradients_flow_through_sliding_windows():
 # -- kept in checkpoints ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=2)
 @BOTH
 @pytest.mark.parametrize("target_network", ["ema", "shared"])
@@ -372,6 +373,7 @@ def test_a_head_survives_saving_and_loading(head, target_network, tmp_path):
     assert loaded.segmentation_head.config == net.segmentation_head.config
 
 
+@pytest.mark.whole
 @BOTH
 def test_a_head_added_to_a_checkpoint_without_one_starts_fresh(head, tmp_path):
     make_tiny_net().save_pretrained(tmp_path)

@@ -70,6 +70,7 @@ def tiny_folder(tmp_path):
 # -- where it comes from -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.whole
 def test_the_network_and_the_processor_of_a_folder_say_the_same(folder, net):
     processor = MidwayImageProcessor.from_pretrained(folder)
     assert (processor.image_mean, processor.image_std) == (MEAN, STD)
@@ -82,6 +83,7 @@ def test_files_of_a_checkpoint_have_the_processor_beside_them(folder, name):
     assert MidwayImageProcessor.from_pretrained(folder / name).image_mean == MEAN
 
 
+@pytest.mark.whole
 def test_a_weight_file_of_any_name_goes_with_the_processor_beside_it(folder, tmp_path):
     for name in ("config.json", FILE):
         shutil.copy(folder / name, tmp_path)
@@ -155,6 +157,7 @@ def test_torch_hub_makes_the_processor_of_a_checkpoint(folder):
 # -- how it stays with the network -------------------------------------------------------------------------------------
 
 
+@pytest.mark.whole
 def test_saving_a_network_keeps_how_its_frames_are_made(net, tmp_path):
     net.save_pretrained(tmp_path / "again")
     assert json.loads((tmp_path / "again" / FILE).read_text())["image_mean"] == list(MEAN)
@@ -223,6 +226,7 @@ def black(tmp_path_factory):
     return place
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize(
     "words",
@@ -258,6 +262,7 @@ def black_pair():
     return sample
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(
     "look",
@@ -322,6 +327,7 @@ def test_features_are_those_of_the_checkpoints_own_processor(net, folder, tmp_pa
     np.testing.assert_allclose(found, expected, atol=1e-4)
 
 
+@pytest.mark.whole
 def test_the_fit_of_a_checkpoint_is_that_of_its_features_unless_a_size_is_asked_for(net, folder, tmp_path):
     path = tmp_path / "net"
     shutil.copytree(folder, path)

@@ -44,6 +44,7 @@ def test_values_are_those_of_interpolate(source, size, mode):
     assert_close(resize_uint8(frame, size, mode), interpolated(frame, size, mode), atol=2e-6, rtol=0)
 
 
+@pytest.mark.whole
 def test_values_at_random_sizes():
     for height, width, *size in np.random.default_rng(0).integers(1, 150, (200, 4)).tolist():
         frame = noise(3, height, width)

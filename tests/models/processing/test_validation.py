@@ -117,6 +117,7 @@ def refuse_constant(text):
     raise AssertionError(f"JSON has no {text}")
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize("name", COMMANDS)
 def test_a_command_makes_nothing_of_what_a_broken_weight_gives(name, checkpoints, inputs, tmp_path):
@@ -130,6 +131,7 @@ def test_a_command_makes_nothing_of_what_a_broken_weight_gives(name, checkpoints
         json.loads(ran.stdout, parse_constant=refuse_constant)
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize("name", IN_HALF)
 def test_a_command_makes_nothing_of_what_overflowed_in_float16(name, checkpoints, inputs, tmp_path, monkeypatch):
@@ -141,6 +143,7 @@ def test_a_command_makes_nothing_of_what_overflowed_in_float16(name, checkpoints
     assert written == []
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("name", ["flow numbers", "segment", "track", "pca"])
 def test_what_overflows_in_float16_is_computed_in_float32(name, checkpoints, inputs, tmp_path):
     ran, written = run(name, inputs, tmp_path, checkpoints / "overflow")
@@ -155,6 +158,7 @@ WORLDS = (
 )
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("task", "options"), [("flow", []), ("flow", ["--baselines", "matching"]), ("segmentation", []), ("dynamics", [])]
 )

@@ -49,6 +49,7 @@ def test_training_data_allow_commercial_use_and_derivatives(name):
     }
 
 
+@pytest.mark.whole
 def test_they_follow_the_flow_head(tmp_path):
     net = MidwayNetwork.from_pretrained("midway_pico_fast")
     assert auxiliary_of(net) == V2

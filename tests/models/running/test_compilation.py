@@ -71,6 +71,7 @@ def test_translated_blocks_compute_the_same_and_can_be_looked_into(net):
     torch.testing.assert_close(heat, wanted, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.whole
 def test_copies_and_saved_weights_know_nothing_of_it(net, tmp_path):
     traced = compiled(net, backend="eager")
     assert all(block._compiled_call_impl is not None for block in blocks(traced))
@@ -124,14 +125,8 @@ def counted(net: MidwayNetwork) -> tuple[MidwayNetwork, list]:
     return without_encoder(net, backend=lambda graph, _: graphs.append(graph) or graph.forward), graphs
 
 
-@pytest.mark.parametrize(
-    ("task", "regions"),
-    [
-        pytest.param("flow", 6, marks=pytest.mark.whole),
-        pytest.param("motion", 4, marks=pytest.mark.whole),
-        ("segmentation", 1),
-    ],
-)
+@pytest.mark.whole
+@pytest.mark.parametrize(("task", "regions"), [("flow", 6), ("motion", 4), ("segmentation", 1)])
 def test_batches_share_graphs(like_default, task, regions):
     traced, graphs = counted(like_default)
     for count in (4, 3, 2):
@@ -141,6 +136,7 @@ def test_batches_share_graphs(like_default, task, regions):
         assert len(graphs) == regions
 
 
+@pytest.mark.whole
 @torch.inference_mode()
 def test_each_size_compiles_once(like_default):
     traced, graphs = counted(like_default)
@@ -150,6 +146,7 @@ def test_each_size_compiles_once(like_default):
     assert len(graphs) == 2
 
 
+@pytest.mark.whole
 @torch.inference_mode()
 def test_later_hook_is_called(like_default):
     traced, _ = counted(like_default)
@@ -161,6 +158,7 @@ def test_later_hook_is_called(like_default):
     assert calls == [1]
 
 
+@pytest.mark.whole
 @torch.inference_mode()
 def test_sizes_beyond_the_limit_run_uncompiled(like_default):
     graphs = []

@@ -85,6 +85,7 @@ def test_an_external_encoder_lists_its_parameters_and_stays_frozen(external):
     assert net.state_dict().keys() == dict(net.named_parameters()).keys()
 
 
+@pytest.mark.whole
 def test_a_network_with_an_external_encoder_is_exported(external):
     images = torch.randn(1, 3, 32, 48)
     exported = torch.export.export(external, (images,), strict=False).module()

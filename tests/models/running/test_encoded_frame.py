@@ -32,6 +32,7 @@ def everything(net, source, target):
     return net.encode(target).last, motion.latents, net.flow(source, target).flow, net.segment(target).logits
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=2)
 @torch.no_grad()
 @pytest.mark.parametrize("target_network", ["shared", "ema"])
@@ -48,6 +49,7 @@ def test_every_frame_is_encoded_once_and_results_are_those_of_separate_calls(flo
     torch.testing.assert_close(together, separate)
 
 
+@pytest.mark.whole
 @torch.no_grad()
 @pytest.mark.parametrize("flow", [DPT, CORRELATION])
 def test_a_stream_shares_the_pass_of_every_frame(flow):
@@ -114,6 +116,7 @@ def test_wrong_requests_are_refused(tiny_net):
         make_tiny_net().encode(tiny_net.encode_frame(pixels))
 
 
+@pytest.mark.whole
 def test_heads_are_exchanged_with_their_configuration_and_labels(tiny_net, tmp_path):
     tiny_net.set_head(build_head("segmentation", LINEAR, tiny_net.config.feature_info))
     assert not tiny_net.segmentation_head.training

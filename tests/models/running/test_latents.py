@@ -46,6 +46,7 @@ def shifts(net, *steps):
     return torch.tensor([[x, y, 5.0, -5.0] for x, y in steps])[:, None].expand(-1, net.config.num_motion_tokens, -1)
 
 
+@pytest.mark.whole
 def test_shapes_follow_the_latents(net):
     future = net.rollout(CLIPS[:, 0], net(CLIPS).motion)
     single = net.infer_motion(CLIPS[:, 0], CLIPS[:, 1])
@@ -58,6 +59,7 @@ def test_shapes_follow_the_latents(net):
         assert (future.last, future.coverage) == (None, None)
 
 
+@pytest.mark.whole
 def test_one_frame_serves_all_sequences(net):
     latents = net(CLIPS).motion.latents
     together = net.rollout(FRAME, latents)
@@ -142,6 +144,7 @@ FORMS = {
 }
 
 
+@pytest.mark.whole
 @pytest.mark.matrix
 @pytest.mark.parametrize("form", FORMS)
 def test_plain_forms_give_the_same(net, form):
@@ -153,6 +156,7 @@ def test_plain_forms_give_the_same(net, form):
     assert_close(net.rollout(FRAME, levels[-1]).predicted[-1][:, 0], expected[-1][:, 0])
 
 
+@pytest.mark.whole
 @pytest.mark.filterwarnings("ignore:.*synthetic")
 def test_stored_latents_can_be_applied(tmp_path):
     net = MidwayNetwork.from_pretrained("midway_pico")
@@ -246,6 +250,7 @@ def recorded_latents(net, video, out, **options):
     ]
 
 
+@pytest.mark.whole
 def test_displacements_scale_with_the_frame(warping, videos, tmp_path):
     frame = F.interpolate(first_frame(warping, videos / "a.mp4", 64), scale_factor=2)
     for latents in recorded_latents(warping, videos / "a.mp4", tmp_path):
@@ -260,6 +265,7 @@ def test_displacements_scale_with_the_frame(warping, videos, tmp_path):
     assert_close(warping.rollout(FRAME, motion).last, warping.rollout(FRAME, halved).last)
 
 
+@pytest.mark.whole
 def test_other_grids_are_refused(net, videos, tmp_path):
     frame = first_frame(net, videos / "a.mp4", 64)[..., :48]
     state = net.rollout(frame, net.infer_motion(frame, frame).latents[-1]).state
@@ -277,6 +283,7 @@ def test_short_side_is_checked_without_a_grid(warping, videos):
         warping.rollout(FRAME, latents)
 
 
+@pytest.mark.whole
 def test_pairs_must_follow_each_other(warping, videos, tmp_path):
     frame = first_frame(warping, videos / "a.mp4", 64)
     for overlapping in recorded_latents(warping, videos / "a.mp4", tmp_path, gap=2):
@@ -291,6 +298,7 @@ def test_pairs_must_follow_each_other(warping, videos, tmp_path):
         assert len(warping.predict(frame, overlapping)[0]) == 4
 
 
+@pytest.mark.whole
 def test_pairs_may_span_different_numbers_of_frames(warping, videos, tmp_path):
     frame = first_frame(warping, videos / "a.mp4", 64)
     with mh.open_video(videos / "a.mp4") as reader:
@@ -319,6 +327,7 @@ def test_map_selects_predictions_and_leaves_the_state(net):
     assert future.to(dtype=torch.float64).state.tokens[0].dtype == torch.float64
 
 
+@pytest.mark.whole
 def test_sequences_stay_in_one_video(warping, videos, tmp_path):
     frame = first_frame(warping, videos / "a.mp4", 64)
     extract_motion(warping, videos, tmp_path, processor=warping.image_processor.with_short_side(64))

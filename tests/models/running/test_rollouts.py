@@ -72,6 +72,7 @@ def extract(net, video, out, **options):
     return mh.load_features(out, kind="patches")
 
 
+@pytest.mark.whole
 @pytest.mark.matrix
 @pytest.mark.parametrize("seed", range(6))
 def test_split_rollouts_equal_one(net, seed):
@@ -122,6 +123,7 @@ def test_wrong_index_is_refused(warping, index):
         warping.rollout(FRAMES, random_latents(warping, 3, 1)).state[index]
 
 
+@pytest.mark.whole
 def test_step_cost_is_constant(net):
     def cost_after(steps):
         state = net.rollout(FRAMES[:1], random_latents(net, 2, steps)).state
@@ -146,6 +148,7 @@ def test_branches_share_the_first_frames():
     assert stored_bytes(trunk, *branches) - stored_bytes(trunk) == 5 * 256 * 2 * 4
 
 
+@pytest.mark.whole
 def test_saved_state_continues(net, tmp_path):
     latents = tuple(each.requires_grad_() for each in random_latents(net, 3, 2))
     state = net.rollout(FRAMES, latents).state[[2, 1, 2]]
@@ -171,6 +174,7 @@ def test_file_format(warping, tmp_path):
             RolloutState.load(tmp_path / f"{name}.safetensors")
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("kind", KINDS)
 def test_state_follows_the_precision(kind):
     net, half = make_net(kind), make_net(kind).to(torch.bfloat16)
@@ -206,6 +210,7 @@ def test_steps_read_no_weights(warping, monkeypatch):
     assert start_features(warping, FRAMES).grid == state.grid
 
 
+@pytest.mark.whole
 @pytest.mark.filterwarnings("ignore:.*synthetic")
 def test_other_networks_are_named(warping, video, tmp_path):
     pico = MidwayNetwork.from_pretrained("midway_pico_flow")
@@ -323,6 +328,7 @@ def test_unlike_states_are_not_joined(tmp_path):
         RolloutState.cat(RolloutState.load(each.save(tmp_path / "state.safetensors")) for each in (state, later))
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("kind", "levels"), [("attention", (3, 1)), ("warping", (2, 0))])
 def test_last_block_may_be_a_level(kind, levels, tmp_path):
     net = make_net(kind, levels=levels)
@@ -341,6 +347,7 @@ def test_levels_must_stay():
         net.rollout(future, random_latents(net, 3, 1))
 
 
+@pytest.mark.whole
 @pytest.mark.matrix
 @pytest.mark.parametrize("format", ["safetensors", "npz", "parquet"])
 def test_stored_tokens_start_a_rollout(net, video, tmp_path, monkeypatch, format):
@@ -364,6 +371,7 @@ def test_stored_grids_start_warping(warping, video, tmp_path):
         assert_close(warping.rollout(stored[1], latents).last[0], expected.last[0], atol=1e-4, rtol=0)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -404,6 +412,7 @@ def test_patches_are_read_from_one_file(warping, video, tmp_path):
     assert_close(torch.tensor(table.layers[1]), expected.layers[0], atol=1e-4, rtol=0)
 
 
+@pytest.mark.whole
 def test_rollouts_can_be_exported(warping):
     class Forecast(torch.nn.Module):
         def __init__(self):

@@ -127,6 +127,7 @@ def test_parameter_counts_match_the_network(name: str) -> None:
     assert stated == ([dynamics] if net.config.encoder else [encoder, dynamics])
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("name", list_models(task="flow"))
 def test_head_parameter_counts_match_the_network(name: str) -> None:
     with torch.device("meta"):

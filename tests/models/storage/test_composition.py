@@ -68,6 +68,7 @@ def test_entry_is_derived_from_parts():
         compose("new", "A test.", base="midway_pico", heads=["midway_pico", SLOWER])
 
 
+@pytest.mark.whole
 def test_transformers_loads_by_name_and_folder(attached):
     for source in ("mine", resolve("mine").directory):
         assert weights_digest(AutoModel.from_pretrained(source)) == weights_digest(attached)
@@ -76,6 +77,7 @@ def test_transformers_loads_by_name_and_folder(attached):
         assert MidwayBackbone.from_pretrained(source).config.embed_dim == 64
 
 
+@pytest.mark.whole
 def test_commands_accept_a_composition():
     assert json.loads(cli("download", "mine", "--json"))["sha256"]["flow head"] == get_entry(SLOWER.name).sha256
     assert "| flow head | `midway_pico_fast` | Apache-2.0 | updates=2 |" in cli("info", "mine")
@@ -83,6 +85,7 @@ def test_commands_accept_a_composition():
     assert all(check["passed"] is not False for check in json.loads(cli("verify", "mine", "--offline", "--json")))
 
 
+@pytest.mark.whole
 def test_results_of_other_settings_are_distinguished(tmp_path):
     register_checkpoint(compose("plain", "A test.", base="midway_pico", heads=[SLOWER.name]))
     (tmp_path / "clip").mkdir()
@@ -132,6 +135,7 @@ def test_files_are_linked_and_lone_head_refused(tmp_path, monkeypatch):
     assert verify("linked")[-1].passed is False
 
 
+@pytest.mark.whole
 def test_damaged_folder_is_rebuilt(attached):
     folder = resolve("mine").directory
     first, second = sorted(folder.glob("model-*"))
@@ -141,6 +145,7 @@ def test_damaged_folder_is_rebuilt(attached):
     assert weights_digest(MidwayNetwork.from_pretrained("mine")) == weights_digest(attached)
 
 
+@pytest.mark.whole
 def test_read_only_cache_and_concurrent_loads(tmp_path, attached):
     (tmp_path / "file").touch()
     net = MidwayNetwork.from_pretrained("mine", cache_dir=tmp_path / "file" / "cache")
@@ -157,6 +162,7 @@ def test_local_folder_does_not_shadow_part(tmp_path, monkeypatch):
     assert resolve("mine").sha256[WEIGHTS] == get_entry("midway_pico").sha256
 
 
+@pytest.mark.whole
 def test_feature_head_requires_its_encoder():
     head = HeadSource("midway_pico", task="segmentation")
     register_checkpoint(compose("right", "A test.", base="midway_pico_fast", heads=[head]))

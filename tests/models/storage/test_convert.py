@@ -51,6 +51,7 @@ def tiny(built: Path, tmp_path: Path) -> Path:
 # What is converted.
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(
     "prefixes", [(a, b, c) for a in ("module.", "") for b in ("module.", "") for c in ("module.", "")]
@@ -99,6 +100,7 @@ def converted(tmp_path_factory: pytest.TempPathFactory) -> ConversionReport:
     return convert(tmp_path_factory.mktemp("converted"))
 
 
+@pytest.mark.whole
 def test_every_key_is_mapped_or_dropped(tmp_path: Path) -> None:
     entries = build_authors_checkpoint(tmp_path / "authors.pth", **TINY)
     report = convert_checkpoint(tmp_path / "authors.pth", tmp_path / "out")
@@ -110,6 +112,7 @@ def test_every_key_is_mapped_or_dropped(tmp_path: Path) -> None:
     assert all(report.dropped.values())
 
 
+@pytest.mark.whole
 def test_keep_heads_writes_the_dino_head(tmp_path: Path) -> None:
     plain = convert(tmp_path, **SHALLOW)
     assert names_in(tmp_path / "out") == FILES
@@ -136,6 +139,7 @@ def test_keep_heads_requires_a_dino_head(tmp_path: Path) -> None:
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.whole
 def test_converted_folder_fits_the_network(tmp_path: Path) -> None:
     report = convert(tmp_path)
     tensors = load_file(tmp_path / "out" / "model.safetensors")
@@ -162,6 +166,7 @@ def test_teacher_alone_becomes_an_encoder(tmp_path: Path) -> None:
     assert torch.equal(tensors["student.cls_token"], named_tensor("teacher.backbone.cls_token", tuple(width)))
 
 
+@pytest.mark.whole
 def test_architecture_is_read_from_the_tensors(tmp_path: Path) -> None:
     convert(tmp_path, embed_dim=48, motion_dim=36, depth=10)
     config = MidwayConfig.from_pretrained(tmp_path / "out")
@@ -173,6 +178,7 @@ def test_architecture_is_read_from_the_tensors(tmp_path: Path) -> None:
     assert config.dtype == torch.float32
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64])
 def test_tensors_keep_their_dtype(dtype: torch.dtype, tmp_path: Path) -> None:
     report = convert(tmp_path, **SHALLOW, tensor=lambda name, shape: named_tensor(name, shape).to(dtype))
@@ -195,6 +201,7 @@ def test_mixed_dtypes_are_kept(tmp_path: Path) -> None:
 # Where head counts come from.
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("args", ["omegaconf-like", "object", "namespace", "dict"])
 def test_head_counts_from_any_recipe_class(args: str, tmp_path: Path) -> None:
     heads = {"num_motion_heads": 2, "num_feature_heads": 4, "num_pred_heads": 8}
@@ -260,6 +267,7 @@ def test_invalid_head_counts_are_refused(recipe: dict[str, Any], message: str, t
     assert message in str(caught.value)
 
 
+@pytest.mark.whole
 def test_encoder_heads_default_by_width(tmp_path: Path) -> None:
     report = convert(
         tmp_path, args=None, parts=("teacher",), embed_dim=384, depth=9, tensor=lambda _, shape: torch.ones(shape)
@@ -391,6 +399,7 @@ def test_long_listings_are_shortened(tmp_path: Path) -> None:
     assert "... and 24 more lines" in str(caught.value)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -float("inf")])
 def test_non_finite_tensors_are_named(value: float, tmp_path: Path) -> None:
     def edit(entries: dict[str, Any]) -> None:

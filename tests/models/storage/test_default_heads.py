@@ -63,6 +63,7 @@ def saved_files(net, folder):
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("name", COMPLETED)
 def test_both_heads_answer(name):
@@ -75,6 +76,7 @@ def test_both_heads_answer(name):
     torch.testing.assert_close(net.segment(source).logits, completed.segment(source).logits)
 
 
+@pytest.mark.whole
 def test_network_is_unchanged(tmp_path):
     complete()
     net = MidwayNetwork.from_pretrained("midway_vits")
@@ -91,6 +93,7 @@ def test_network_is_unchanged(tmp_path):
     assert (net.has_flow_head, net.has_segmentation_head, net.heads) == (False, False, {})
 
 
+@pytest.mark.whole
 def test_compile_reaches_a_head_that_is_loaded_already():
     complete()
     net = MidwayNetwork.from_pretrained("midway_vits")
@@ -116,6 +119,7 @@ def test_one_warning_names_the_flow_head():
     assert caught[0].filename == __file__
 
 
+@pytest.mark.whole
 def test_heads_are_frozen_and_follow_the_network():
     complete()
     with torch.inference_mode():
@@ -169,6 +173,7 @@ def test_finetuning_outdates_the_segmentation_head():
         net.segment(images)
 
 
+@pytest.mark.whole
 def test_tasks_name_the_heads():
     complete()
     flow = mh.flow(FRAMES, model="midway_vits")
@@ -187,6 +192,7 @@ def test_default_tracker_stays_that_of_the_dynamics():
     assert mh.track(FRAMES, [(9, 9)], model="midway_vits", size=48)._about["options"]["method"] == "dynamics"
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("command", "head"), [("flow", "all_pairs_flow_head_v3"), ("segment", "midway_vits_seg")])
 def test_commands_write_and_resume_folders(command, head, tmp_path):
     complete()

@@ -19,6 +19,7 @@ def hub_load(**keywords):
     return torch.hub.load(str(ROOT), "midway_pico", source="local", **keywords)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("keyword", ["do_normalize", "crop_size", "do_resize", "image_means"])
 def test_processor_refuses_unknown_keywords(keyword, tmp_path):
     MidwayNetwork.from_pretrained("midway_pico").save_pretrained(tmp_path)
@@ -57,9 +58,8 @@ def test_empty_heads_are_refused():
         MidwayNetwork.from_pretrained("midway_pico", heads=[])
 
 
-@pytest.mark.parametrize(
-    ("name", "bias"), [("midway_pico", True), pytest.param("midway_dino_s16", False, marks=pytest.mark.whole)]
-)
+@pytest.mark.whole
+@pytest.mark.parametrize(("name", "bias"), [("midway_pico", True), ("midway_dino_s16", False)])
 def test_saved_classifier_loads(name, bias, tmp_path):
     net = MidwayNetwork.from_pretrained(name)
     net.encoder().head = nn.Linear(net.num_features, 5, bias=bias)

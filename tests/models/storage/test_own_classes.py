@@ -27,6 +27,7 @@ def assert_classes(model, names):
     assert model.segment(PIXELS).logits.shape == (1, len(names), 32, 32)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     "keywords",
     [
@@ -47,18 +48,21 @@ def test_new_head_on_pretrained_encoder(keywords, tmp_path):
     torch.testing.assert_close(loaded(PIXELS).logits, model(PIXELS).logits)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("loader", [AutoSegmenter, AutoModel, mh.MidwayNetwork])
 def test_num_labels_without_a_head(loader, tiny_net, tmp_path):
     tiny_net.save_pretrained(tmp_path)
     assert_classes(loader.from_pretrained(tmp_path, num_labels=2), ["LABEL_0", "LABEL_1"])
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("name", ["midway_pico", "midway_pico_fast"])
 def test_labels_of_a_given_config(name):
     config = AutoConfig.from_pretrained(name, id2label=ID2LABEL)
     assert_classes(AutoSegmenter.from_pretrained(name, config=config), NAMES)
 
 
+@pytest.mark.whole
 def test_same_count_keeps_weights(tmp_path):
     model = AutoSegmenter.from_pretrained("midway_pico", num_labels=3)
     model.save_pretrained(tmp_path)
@@ -123,6 +127,7 @@ def test_trained_folder_has_the_names(tmp_path):
     assert "rust" in ran.output
 
 
+@pytest.mark.whole
 @pytest.mark.matrix
 @pytest.mark.parametrize("has_head", [False, True])
 @pytest.mark.parametrize("way", ["keyword", "assigned", "id2label", "saved"])
@@ -146,6 +151,7 @@ def test_default_labels_build_no_head(minimal_net, tmp_path):
     assert not AutoModel.from_pretrained(tmp_path, config=config).has_segmentation_head
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     "names", [["rust", "concrete", "crack"], ["algae", "concrete", "crack"], ["algae", *NAMES], ["rust", "crack"]]
 )
@@ -165,6 +171,7 @@ def test_names_that_stay_keep_their_classes(names, tmp_path):
         ]
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     "head", [{"name": "linear", "batch_norm": True}, {"name": "upernet", "layers": (0, 0, 1, 1), "channels": 8}]
 )
@@ -175,6 +182,7 @@ def test_any_head_is_reordered(head, tmp_path):
     torch.testing.assert_close(loaded.segment(PIXELS).logits, net.segment(PIXELS).logits.flip(1))
 
 
+@pytest.mark.whole
 @pytest.mark.matrix
 @pytest.mark.parametrize("way", ["network", "head"])
 @pytest.mark.parametrize("names", [[*NAMES, "algae"], NAMES[:2]])
@@ -191,6 +199,7 @@ def test_any_head_is_extended_or_cut(names, way, tmp_path):
     torch.testing.assert_close(loaded.segment(PIXELS).logits[:, :3], net.eval().segment(PIXELS).logits[:, : len(names)])
 
 
+@pytest.mark.whole
 def test_adapter_of_a_small_head_in_place_of_another_loads_by_number(tmp_path):
     net = AutoModel.from_pretrained("midway_pico")
     head = {"name": "linear", "classes": NAMES, "palette": [(0, 0, 0)] * 3}
@@ -208,6 +217,7 @@ def test_adapter_of_a_small_head_in_place_of_another_loads_by_number(tmp_path):
     torch.testing.assert_close(loaded(pixel_values=PIXELS).logits, trained(pixel_values=PIXELS).logits)
 
 
+@pytest.mark.whole
 def test_adapter_of_another_flow_head_is_refused(tmp_path):
     net = AutoModel.from_pretrained("midway_pico")
     net.set_head(build_head("flow", {"kind": "raft_small"}, net.config.feature_info))
@@ -217,6 +227,7 @@ def test_adapter_of_another_flow_head_is_refused(tmp_path):
         AutoModel.from_pretrained(tmp_path)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("options", [{}, {"heads": ["midway_pico"]}])
 def test_registered_head_gives_way_to_a_small_one(options):
     model = AutoSegmenter.from_pretrained("midway_pico", id2label={0: "background", 1: "crack"}, **options)
@@ -230,6 +241,7 @@ def test_assigned_names_cannot_swap():
         model(PIXELS)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("setting", "index"),
     [("semantic_loss_ignore_index", 0), ("semantic_loss_ignore_index", -100), ("loss_ignore_index", 1)],

@@ -51,6 +51,7 @@ def heads(pico, tmp_path_factory):
     return folder
 
 
+@pytest.mark.whole
 def test_saved_heads_give_what_they_gave_in_their_checkpoint(pico, heads):
     net = load(FAST, heads=[heads / "correlation", str(heads / "upernet")])
     torch.testing.assert_close(flow_of(net), flow_of(pico))
@@ -60,6 +61,7 @@ def test_saved_heads_give_what_they_gave_in_their_checkpoint(pico, heads):
     assert all(key.startswith("flow_head.") for key in load_file(heads / "correlation" / "model.safetensors"))
 
 
+@pytest.mark.whole
 def test_a_whole_checkpoint_gives_all_its_heads_or_the_chosen_one(pico):
     torch.testing.assert_close(flow_of(load(FAST).attach_head("midway_pico")), flow_of(pico))
     net = load(FAST).attach_head("midway_pico", task="segmentation")
@@ -67,12 +69,14 @@ def test_a_whole_checkpoint_gives_all_its_heads_or_the_chosen_one(pico):
     torch.testing.assert_close(flow_of(net), flow_of(load(FAST)))
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("encoder", ["own", "external"])
 def test_a_pixel_only_head_attaches_to_any_network(heads, encoder):
     net = make_tiny_net().eval() if encoder == "own" else load("timm:test_vit@untrained")
     torch.testing.assert_close(flow_of(net.attach_head(heads / "pixels")), flow_of(load(FAST)), atol=1e-3, rtol=0)
 
 
+@pytest.mark.whole
 def test_a_pixel_only_head_keeps_the_normalisation_that_it_was_trained_with(tmp_path):
     expected = flow_of(load(FAST))
     net = make_tiny_net().eval()
@@ -85,6 +89,7 @@ def test_a_pixel_only_head_keeps_the_normalisation_that_it_was_trained_with(tmp_
         torch.testing.assert_close(flow_of(each), expected, atol=1e-3, rtol=0)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("head", ["correlation", "upernet"])
 def test_a_head_that_reads_features_refuses_another_encoder(heads, head):
     net = load("midway_pico_synthetic")  # the same architecture
@@ -115,6 +120,7 @@ def test_an_encoder_is_recognised_in_any_precision(tmp_path, dtype):
     assert {weight.dtype for weight in net.segmentation_head.parameters()} == {dtype}
 
 
+@pytest.mark.whole
 def test_heads_trained_on_the_frozen_teacher_fit_the_checkpoint_that_it_came_from(tmp_path):
     pretrained = make_tiny_net(target_network="ema").eval()
     pretrained.student.cls_token.data += 0.1
@@ -130,6 +136,7 @@ def test_heads_trained_on_the_frozen_teacher_fit_the_checkpoint_that_it_came_fro
     torch.testing.assert_close(flow_of(shared.attach_head(tmp_path, task="flow")), flow_of(finetuned))
 
 
+@pytest.mark.whole
 def test_settings_override_the_configuration_and_count_in_provenance():
     plain = load("midway_pico", heads=[FAST])
     slower = load("midway_pico", heads=[HeadSource(FAST, settings={"updates": 3})])
@@ -206,6 +213,7 @@ def test_a_head_is_not_a_network_and_a_backbone_takes_none(heads):
         MidwayBackbone.from_pretrained(FAST, heads=[FAST])
 
 
+@pytest.mark.whole
 def test_the_line_in_a_missing_head_error_works():
     net = load("midway_pico_untrained")
     with pytest.raises(MissingHeadError, match=r'net\.attach_head\("\w+"\).*--model \w+') as caught:

@@ -8,6 +8,7 @@ from midway_hub import MidwayNetwork
 from midway_hub.models.storage.parts import IncompatibleHeadError
 
 
+@pytest.mark.whole
 def test_head_needs_its_position_resizing(tmp_path):
     MidwayNetwork.from_pretrained("midway_pico").save_head("segmentation", tmp_path)
     other = MidwayNetwork.from_pretrained("midway_pico", position_resizing="bicubic")

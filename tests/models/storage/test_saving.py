@@ -25,6 +25,7 @@ def assert_refused(net, folder, part, **options):
     assert {path: path.read_bytes() for path in folder.iterdir()} == before
 
 
+@pytest.mark.whole
 @pytest.mark.matrix
 @pytest.mark.parametrize("options", [{}, {"variant": "fp16"}])
 @pytest.mark.parametrize("loader", [AutoModel, AutoModelForSemanticSegmentation, MidwayBackbone])
@@ -78,6 +79,7 @@ def test_own_tensors_are_saved_again(folder):
     assert_refused(MidwayNetwork.from_pretrained(folder, strict=False), folder, "logit_scale")
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("options", [{}, {"variant": "fp16"}])
 def test_merged_model_stays_out_of_its_adapter(options, folder, tmp_path):
     model = get_peft_model(MidwayNetwork.from_pretrained(folder), LoraConfig(r=2, target_modules=["qkv"]))

@@ -112,6 +112,7 @@ def facts(net):
     }
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=16)
 @pytest.mark.filterwarnings("ignore:Training the encoder")
 @pytest.mark.parametrize("seed", range(48))
@@ -190,6 +191,7 @@ def through(form, saver, net, folder, classes, processor):
     return loader.from_pretrained(folder)
 
 
+@pytest.mark.whole
 @pytest.mark.matrix
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("form", [*FORMS, "head"])
@@ -216,6 +218,7 @@ def test_segmenter_runs_as_trained(form, seed, checkpoints, tmp_path):
     assert (names[0] == names[1]).mean() > 0.99
 
 
+@pytest.mark.whole
 @pytest.mark.matrix
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("form", FORMS)
@@ -358,6 +361,7 @@ def test_subclass_of_the_processor_has_own_attributes():
 # Heads and a finetuned encoder
 
 
+@pytest.mark.whole
 @pytest.mark.filterwarnings("ignore:Training the encoder")
 @pytest.mark.parametrize("kind", ["ema", "shared", "published"])
 def test_head_that_was_left_behind_is_refused(kind, checkpoints, tmp_path):
@@ -430,6 +434,7 @@ def test_white_masks_warn_once(last, count, checkpoints):
 # Adapters
 
 
+@pytest.mark.whole
 @pytest.mark.matrix
 @pytest.mark.parametrize("name", ["midway_pico", "midway_dinov2_v3"])
 @pytest.mark.parametrize("way", ["get_peft_model", "add_adapter"])
@@ -493,6 +498,7 @@ def test_adapter_with_changed_names_asks_for_them(edit, checkpoints, tmp_path):
         AutoSegmenter.from_pretrained(saved_adapter(net, "segmentation_head", tmp_path))
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("layers", [["classifier"], None])
 def test_adapter_on_own_classifier_loads(layers, classifier, tmp_path):
     net = AutoClassifier.from_pretrained(classifier)
@@ -506,6 +512,7 @@ def test_adapter_on_own_classifier_loads(layers, classifier, tmp_path):
     assert_close(loaded.model(CLIPS).logits, net(CLIPS).logits)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("options", "shape", "missing"),
     [
@@ -537,6 +544,7 @@ def test_adapter_keeps_a_foreign_readme(encoding, checkpoints, tmp_path):
     assert (b"midway-own-processor" in readme.read_bytes().split()) == (encoding != "utf-16")
 
 
+@pytest.mark.whole
 def test_adapter_for_other_classes_asks_for_them(tmp_path):
     net = AutoSegmenter.from_pretrained("midway_dinov2_v3", num_labels=2)
     config = LoraConfig(r=2, target_modules=["qkv"], modules_to_save=["segmentation_head"])
@@ -545,6 +553,7 @@ def test_adapter_for_other_classes_asks_for_them(tmp_path):
         AutoSegmenter.from_pretrained(tmp_path)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("loader", [AutoModel, MidwayNetwork])
 def test_adapter_beside_its_base(loader, tmp_path):
     net = MidwayNetwork.from_pretrained("midway_pico")

@@ -58,6 +58,7 @@ def random_table(generator):
     return "\n".join(lines), dict(zip(values, names, strict=True)), must_read
 
 
+@pytest.mark.whole
 def test_right_mapping_or_refusal(tmp_path):
     generator = random.Random(0)
     outcomes = Counter()

@@ -1,4 +1,5 @@
 import numpy as np
+import pytest
 import torch
 from disc_clips import disc_frames
 
@@ -11,6 +12,7 @@ def fit(frames):
     return Background.fit(list(torch.from_numpy(frames).movedim(-1, 1)), torch.device("cpu"))
 
 
+@pytest.mark.whole
 def test_plain_subject_in_front_of_texture_is_kept():
     with open_video(sample_clip()) as video:
         background = fit(video.get_frames(range(187, 242))[:, ::2, ::2])

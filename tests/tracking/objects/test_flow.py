@@ -33,6 +33,7 @@ def flows_on(net, windows, batch):
     return torch.cat(flows)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("side", "lefts"),
     [(128, [100, 96, 98]), (48, [100, 96, 94, 112, 128])],

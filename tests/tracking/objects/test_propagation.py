@@ -583,6 +583,7 @@ def run(*arguments):
     return run_cli("propagate", "-m", "midway_pico", *arguments, "--device", "cpu")
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("flags", "method"), [([], "object tracker"), (["--protocol", "dino"], "dino, size=short:64")])
 def test_the_command_writes_an_overlay_and_a_label_map_per_frame(model, first, clip, tmp_path, flags, method):
     out = tmp_path / "out"
@@ -641,6 +642,7 @@ def test_a_folder_of_other_than_the_frames_of_one_video_is_refused(tmp_path, for
         pass
 
 
+@pytest.mark.whole
 def test_the_overlay_alone_is_an_mp4(model, first, clip, tmp_path):
     ran = run(clip, "--mask", first, "-o", tmp_path / "seen.mp4", "--size", 64, "--features", "backward", "--fps", 5)
     assert ran.exit_code == 0, ran.stderr
@@ -677,6 +679,7 @@ def test_an_empty_mask_is_refused(model, clip, tmp_path):
     assert "no objects" in " ".join(ran.stderr.split())
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("depth", [2, 4])
 def test_propagate_follows_the_objects_that_the_file_holds(model, clip, tmp_path, depth):
     labels = np.zeros((96, 128), int)
@@ -687,6 +690,7 @@ def test_propagate_follows_the_objects_that_the_file_holds(model, clip, tmp_path
     assert sorted(json.loads(ran.stdout)["share_of_last_frame"]) == ["object 1", "object 2", "object 3"]
 
 
+@pytest.mark.whole
 def test_soft_masks_are_one_object_each(
     model,
     clip,

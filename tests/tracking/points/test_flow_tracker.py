@@ -117,6 +117,7 @@ def track(scene: Scene, points, *, error: float = 0, size: int | None = None, wi
     return tracks.positions, tracks.lost, net
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("error", "size"), [(0, None), (0.3, None), (0.3, 128)])
 def test_a_known_translation_is_followed_and_errors_of_the_flow_do_not_add_up(error, size):
     points = np.array([(40.0, 40.0), (64.5, 50.25)])
@@ -150,6 +151,7 @@ def test_a_point_that_leaves_the_frame_is_lost_until_it_comes_back():
     np.testing.assert_allclose(places[-1, 0], (100, 40), atol=0.3)
 
 
+@pytest.mark.whole
 def test_lost_points_stay_lost_or_are_never_lost_if_that_is_wanted():
     scene = Scene([(0, 0)] * 16, [(8 * t - 40, 30) for t in range(16)])
     _, stopped, _ = track(scene, [(64, 50)], when_lost="stop")
@@ -187,6 +189,7 @@ class Boiling(Scene):
         return (255 * coarse[0].movedim(0, -1).numpy() + noise).clip(0, 255).astype(np.uint8)
 
 
+@pytest.mark.whole
 def test_features_remove_the_drift_that_pixels_cannot():
     scene, points = Boiling([(0, 0)] * 20), grid_points((64, 80), 4) + 36
     alone, with_features = (track(scene, points, error=2, width=width, keyframes=1)[0][-1] for width in (64, 384))
@@ -275,6 +278,7 @@ def elsewhere(number):
     return 255 * PAN.textures[1][number : number + SIZE[0], : SIZE[1]]
 
 
+@pytest.mark.whole
 def test_no_point_survives_a_cut_or_a_dissolve(net):
     cut, _ = edited(net, lambda t, frame: frame if t < 3 else elsewhere(t))
     assert not cut.lost[:3].any()
@@ -284,6 +288,7 @@ def test_no_point_survives_a_cut_or_a_dissolve(net):
     assert dissolve.lost[-1].mean() >= 0.8
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("gap", "filler"), [([3], "black"), ([3, 4, 5], "white"), ([3, 4, 5, 6], "scene")])
 def test_points_are_found_as_soon_as_the_scene_returns(net, gap, filler):
     other = {"black": lambda t: np.zeros((*SIZE, 3)), "white": lambda t: np.full((*SIZE, 3), 255), "scene": elsewhere}
@@ -293,6 +298,7 @@ def test_points_are_found_as_soon_as_the_scene_returns(net, gap, filler):
     assert errors[gap[-1] + 1 :].max() < 0.3
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("exposure", [[1, 1, 1, *[0.5] * 7], [1, 0.75, 0.5, 0.25, 0, 0.25, 0.5, 0.75, 1, 1]])
 def test_points_survive_a_jump_in_exposure_and_a_fade_through_black(net, exposure):
     tracks, errors = edited(net, lambda t, frame: frame * exposure[t])
@@ -392,6 +398,7 @@ def test_shared_passes_of_the_same_size_give_the_same_flow():
     assert not torch.allclose(flow.of_pairs(*map(flow.prepare, frames, passes[::-1], strict=True)), expected)
 
 
+@pytest.mark.whole
 def test_autocast_and_chunks_change_nothing(net, monkeypatch):
     expected, _ = edited(net, lambda t, frame: frame * (t != 3))
     monkeypatch.setattr(online_tracker, "CHUNK", 16)
@@ -401,6 +408,7 @@ def test_autocast_and_chunks_change_nothing(net, monkeypatch):
     np.testing.assert_array_equal(tracks.lost, expected.lost)
 
 
+@pytest.mark.whole
 def test_batches_change_nothing(net):
     def dim_and_blink(number, frame):
         return frame * (number != 3) * (0.6 if number > 6 else 1)

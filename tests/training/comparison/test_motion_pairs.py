@@ -36,6 +36,7 @@ def is_red(image):
     return image[..., 0].mean() > image[..., 1].mean() + 25
 
 
+@pytest.mark.whole
 def test_held_out_frames_are_only_scored(tmp_path):
     film(tmp_path / "pan.mp4", speed=3, red_from=12)
     pairs = pairs_of(tmp_path, {"source": "videos", "path": str(tmp_path / "pan.mp4")}, {"pan.mp4": 12})
@@ -52,6 +53,7 @@ def test_held_out_frames_are_only_scored(tmp_path):
         assert np.abs(CROP_SIDE * crop.flow[1]).max() < 0.5
 
 
+@pytest.mark.whole
 def test_without_held_out_frames_other_videos_are_scored(tmp_path):
     (tmp_path / "videos").mkdir()
     film(tmp_path / "videos/grey.mp4", speed=3, frames=12)
@@ -61,6 +63,7 @@ def test_without_held_out_frames_other_videos_are_scored(tmp_path):
     assert {is_red(crop.source) for crop in pairs.test} == {True}
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("speed", "frames", "named"), [(0, 24, "0%"), (3, 15, "2 to score")])
 def test_still_or_short_footage_is_refused(tmp_path, speed, frames, named):
     film(tmp_path / "clip.mp4", speed=speed, frames=frames)

@@ -101,6 +101,7 @@ def test_dump_yaml_round_trip(value):
     assert parse_yaml(text, "file") == {"key": value} == yaml.safe_load(text)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("text", ["a: &x {b: *x}\n", "&x [*x]\n", "a: &x\n  - b: [1, *x]\n", "&x {<<: *x}\n"])
 def test_recursive_alias_is_rejected(text):
     with pytest.raises(YamlError, match=r"mine.yaml .*aliases"):

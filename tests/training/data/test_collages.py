@@ -85,6 +85,7 @@ def test_motion_blur_is_centred():
     assert motion_blur(image, np.array([4.0, 0]))[0, 4].tolist() == pytest.approx([0, 0, *[0.2] * 5, 0, 0])
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("settings", [SMALL, {"size": (33, 130), "displacement": (300, 900), "radius": (2, 200)}])
 def test_examples_depend_on_the_generator_alone(folders, settings):
     examples = CollageExamples(CollageSettings(**folders, **settings), 10)

@@ -128,6 +128,7 @@ def test_dis_without_opencv_gives_install_hint(monkeypatch):
         opened("dis")
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("height", "width"), [(45, 61), (128, 136)])
 def test_batched_raft_matches_single_pairs(height, width):
     provider = opened("raft_small", weights="random", updates=2)
@@ -140,6 +141,7 @@ def test_batched_raft_matches_single_pairs(height, width):
         np.testing.assert_allclose(flow[row].numpy(), expected, rtol=1e-3, atol=1e-3)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("limit", ["VOLUME_BYTES", "CUDNN_BATCH"])
 def test_raft_splits_large_batches(monkeypatch, limit):
     provider = opened("raft_small", weights="random", updates=1)
@@ -206,6 +208,7 @@ def test_ptlflow_output_has_frame_size():
     assert provider.fingerprint()["kind"] == "ptlflow raft_small"
 
 
+@pytest.mark.whole
 def test_midway_provider_matches_network():
     first, second = noise(2, 70, 90), noise(2, 70, 90, seed=1)
     network = MidwayNetwork.from_pretrained("midway_pico")
@@ -215,6 +218,7 @@ def test_midway_provider_matches_network():
     torch.testing.assert_close(flow, expected)
 
 
+@pytest.mark.whole
 def test_midway_fingerprint_ignores_location(tmp_path):
     MidwayNetwork.from_pretrained("midway_pico").save_pretrained(tmp_path / "copy")
     first, copy, other = (
@@ -483,6 +487,7 @@ def _fill(folder: Path, seed: int, limit: int, answers) -> None:
     answers.put((cached.hits, cached.misses, cached.damaged))
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("share", [1.0, 0.4])
 def test_processes_share_a_cache(tmp_path, share):
     processes = multiprocessing.get_context("fork")
@@ -504,6 +509,7 @@ def test_processes_share_a_cache(tmp_path, share):
     assert all(read_flow(path).valid.all() for path in kept(tmp_path / "c"))
 
 
+@pytest.mark.whole
 def test_settings_enable_the_cache(tmp_path):
     provider = opened("midway:midway_pico", cache=tmp_path / "c", cache_gib=0.5)
     first, second = noise(1, 64, 64), noise(1, 64, 64, seed=1)

@@ -149,6 +149,7 @@ def test_seed_changes_the_views():
     assert not torch.equal(one, other)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("world_size", "accumulate"), [(2, 1), (1, 2), (2, 2)])
 def test_samples_independent_of_world_size_and_accumulation(world_size, accumulate):
     whole = finished(make_batches(), 0, 3)
@@ -196,6 +197,7 @@ def test_same_seed_quirk_repeats_frame_indices(same):
     assert names[0] != names[1]
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("augment", ["cpu", "device"])
 @pytest.mark.parametrize("same", [True, False])
 def test_same_seed_quirk_repeats_scene_generators(augment, same):

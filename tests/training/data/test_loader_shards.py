@@ -136,6 +136,7 @@ def test_transient_failures_expire(batches, server, tmp_path, monkeypatch):
     server.status.clear()
 
 
+@pytest.mark.whole
 def test_substitutes_come_from_nearby_shards(batches, server, monkeypatch):
     monkeypatch.setattr(sampler, "LOOKAHEAD", VISITS)
 

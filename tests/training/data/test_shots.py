@@ -55,6 +55,7 @@ def test_slow_change_is_motion():
     assert scan([np.full((8, 8, 3), 3 * number, np.uint8) for number in range(8)]).is_moving.all()
 
 
+@pytest.mark.whole
 @pytest.mark.matrix
 @pytest.mark.parametrize("repeats", [4, 5, 25])
 @pytest.mark.parametrize("speed", [1, 2])

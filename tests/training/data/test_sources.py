@@ -391,6 +391,7 @@ STAMPED = {  # unit, names of frames at 0, 50, 103, 150, 900 and 950 millisecond
 }
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("unit", ["ns", "us", "ms"])
 def test_no_pair_spans_a_timestamp_cut(tmp_path, caplog, unit):
     caplog.set_level("INFO", logger="midway_hub")
@@ -405,6 +406,7 @@ def test_no_pair_spans_a_timestamp_cut(tmp_path, caplog, unit):
     assert source.fingerprint()["videos_of_uneven_numbers"] == 1
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("unit", ["ns", "us", "ms"])
 def test_timestamps_give_frame_times(tmp_path, unit):
     for number, name in enumerate(STAMPED[unit]):

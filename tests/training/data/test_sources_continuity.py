@@ -29,6 +29,7 @@ def configure(folder, images, *overrides):
     return load_config("nano", ["data.source=frames", f"data.path={folder.as_posix()}", "steps=1", *overrides])
 
 
+@pytest.mark.whole
 def test_photographs_are_refused(tmp_path, caplog):
     with caplog.at_level(logging.INFO, "midway_hub"), pytest.raises(ValueError, match=r"photographs.*\.png"):
         pretrain(configure(tmp_path, map(scene, range(12))), tmp_path / "run")
@@ -88,6 +89,7 @@ def videos(tmp_path):
     return tmp_path / "videos"
 
 
+@pytest.mark.whole
 def test_joined_photographs_are_left_out(videos, tmp_path):
     cache_frames(load_config("nano", [f"data.path={videos.as_posix()}", "validation.held_out=0"]), tmp_path / "run", 1)
     footage = read_footage(tmp_path / "run")

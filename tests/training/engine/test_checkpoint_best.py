@@ -49,6 +49,7 @@ def job(tmp_path):
     return Job(str(tmp_path / "run"), engine={"log_every": 1, "checkpoint_every_steps": 3, "keep_last": 9})
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("lowest", "step", "value"), [(True, 4, 1.0), (False, 2, 3.0)])
 def test_best_is_kept_and_first_wins_ties(job, lowest, step, value):
     probe = Scored()
@@ -86,6 +87,7 @@ class Interrupted(Scored):
         return super().__call__(trainable)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("lowest", [True, False])
 def test_resume_keeps_the_same_best(job, lowest):
     whole = replace(job, run_directory=f"{job.run_directory}_whole")

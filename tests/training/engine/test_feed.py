@@ -26,6 +26,7 @@ def next_inputs(feed):
     return int(feed.inputs(feed.next(), CPU)["x"])
 
 
+@pytest.mark.whole
 def test_prefetch_finishes_each_batch_once():
     batches = numbered()
     feed = Feed(batches, 3, 3000)

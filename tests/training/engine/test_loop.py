@@ -138,6 +138,7 @@ def test_resume_needs_the_checkpoint_on_every_node(tmp_path, second_node):
         assert not jobs[0].last_checkpoint.exists()
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("engine", [{"accumulate": 2}, {"precision": "fp16"}], ids=["accumulation", "loss scale"])
 def test_resume_restores_every_state(tmp_path, engine):
     job = job_in(tmp_path / "run", steps=7, nan_steps=(1,), engine=engine)
@@ -187,6 +188,7 @@ def test_resume_after_kill_during_save(tmp_path, file):
     assert not list((tmp_path / "killed/checkpoints").glob(".*"))
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("damage", ["truncated", "flipped", "missing", "no manifest"])
 def test_damaged_checkpoint_falls_back_to_previous(tmp_path, damage, caplog):
     job = job_in(tmp_path / "run", steps=8)
@@ -226,6 +228,7 @@ def test_checkpoint_loads_with_weights_only(tmp_path):
     assert {file.suffix for file in (tmp_path / "run/checkpoints/step_4").iterdir()} == {".pt", ".json", ".safetensors"}
 
 
+@pytest.mark.whole
 def test_checkpoint_of_other_config_is_rejected(tmp_path):
     run(job_in(tmp_path / "small", steps=4, width=8))
     run(job_in(tmp_path / "run", steps=4))

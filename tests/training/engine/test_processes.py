@@ -192,6 +192,7 @@ class Evaluation:
         return {"score": trainable.network.student[0].weight.abs().sum().item()}
 
 
+@pytest.mark.whole
 @pytest.mark.matrix
 @pytest.mark.parametrize("lowest", [True, False])
 @pytest.mark.parametrize("call", [1, 2], ids=["in the middle", "at the last step"])

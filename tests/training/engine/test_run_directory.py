@@ -172,6 +172,7 @@ def test_differences_use_dotted_keys():
     assert differences(old, new) == {"a.b": (1, 2), "gone": (3, None), "new": (None, {"x": None, "y": 4})}
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(
     ("name", "content", "seen"),
@@ -202,6 +203,7 @@ def test_damaged_file_error_suggests_remedy(tmp_path, job, name, content, seen):
     assert run(job)[0].state == "finished"
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("content", [b"", b"\0" * 50, b"[]", b"{}", b'{"id": 1, "resumes": 2, "incidents": []}'])
 def test_damaged_record_is_recreated(tmp_path, job, content, caplog):
     run(job)
@@ -211,6 +213,7 @@ def test_damaged_record_is_recreated(tmp_path, job, content, caplog):
     assert json.loads((tmp_path / "run/run.json").read_text())["state"] == "finished"
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     "content", [b"", b"\0" * 50, b"[]", b'{"files": [], "config": {}}', b'{"files": {"a": 1}, "config": {}}']
 )

@@ -88,6 +88,7 @@ def take_step(task, batch, *, accumulate=1, limit=None, compiled=False):
     return values, torch.cat(gradients)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("name", CASES)
 def test_passes_equal_the_whole_batch(name):
     losses, gradient = take_step(*CASES[name]())

@@ -136,6 +136,7 @@ def test_matching_finds_whole_patch_shifts():
 # -- gates -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.whole
 def test_without_gates_matches_ungated_config():
     net, plain = make_deep_net(**NARROW), make_deep_net(**NARROW, gating=False)
     plain.load_state_dict({key: value for key, value in net.state_dict().items() if ".gates." not in key})
@@ -279,6 +280,7 @@ def pairs(count=4):
     return InMemory(shifted_pairs(count))
 
 
+@pytest.mark.whole
 def test_results_contain_readouts_regions_and_settings(tmp_path):
     net = make_deep_net(**NARROW)
     readers = [Perturbation(net, draws=2, seed=5), Perturbation(net, gates=False, draws=2), Matching(net), StandStill()]
@@ -337,6 +339,7 @@ def test_preview_colours_and_ignored_patches():
     assert (read[20, 4] != read[20, 60]).any()
 
 
+@pytest.mark.whole
 def test_tables_have_one_row_per_readout():
     net = make_deep_net(**NARROW)
     readers = [Perturbation(net, gates=gates, draws=1) for gates in (True, False)]
@@ -443,6 +446,7 @@ def test_command_on_synthetic_scenes(checkpoint, tmp_path):
         assert picture.width == 10 * 300 + 9 * 8  # two frames, truth, three levels read in two ways, wheel
 
 
+@pytest.mark.whole
 def test_command_on_files_prints_json(checkpoint, chairs):
     code, out, err = command(
         *("--dataset", "chairs/train", "--root", chairs, "-m", checkpoint, "--limit", 1),
@@ -468,6 +472,7 @@ def test_command_reports_bad_arguments(arguments, message):
     assert message in " ".join(err.split())
 
 
+@pytest.mark.whole
 def test_command_without_gating_units(tmp_path):
     make_deep_net(**NARROW, gating=False).save_pretrained(tmp_path / "plain")
     code, out, err = command(*WORLDS, "-m", tmp_path / "plain", "--draws", 1, "--limit", 1, "--json")

@@ -48,6 +48,7 @@ def test_propagation_records_keyframes(root):
     assert result["numbers"]["j"]["mean"] > 70
 
 
+@pytest.mark.whole
 def test_later_object_is_scored(root, monkeypatch):
     monkeypatch.chdir(root)
     for number in range(1, 4):
@@ -64,6 +65,7 @@ def test_later_object_is_scored(root, monkeypatch):
     assert later["j"][0] > 0.5
 
 
+@pytest.mark.whole
 def test_motion_takes_a_checkpoint(root):
     result = evaluate("segment-motion", root, "--dataset folder -m midway_pico_untrained --size 32")
     assert (result["videos"], result["settings"]["midway_pico_untrained"]["short_side"]) == (1, 32)

@@ -103,6 +103,7 @@ def test_video_without_frames_is_named(root):
         evaluate_point_flow(open_tracks(root), [ZeroMotion()])
 
 
+@pytest.mark.whole
 def test_latents_are_converted_to_pixels(monkeypatch):
     net = MidwayNetwork(MidwayConfig(**WARP | {"encoder": None}, gating=False)).eval()
     latents = torch.tensor([1.0, -0.5, 0, 0]).expand(1, 4, 4)

@@ -589,6 +589,7 @@ def test_command_rejects_invalid_options(model, davis, changed, wanted):
     assert wanted in " ".join(err.split())
 
 
+@pytest.mark.whole
 def test_command_on_real_davis_frames(model, real_data, tmp_path):
     """Frames and first mask of a video of DAVIS; its other masks are not there, so the first one stands in for them."""
     source, root = real_data("davis"), tmp_path / "DAVIS"
@@ -621,6 +622,7 @@ def test_video_list_with_byte_order_mark(tmp_path, start, end):
     assert read_names(tmp_path / "val.txt") == ["bike-packing", "judo"]
 
 
+@pytest.mark.whole
 def test_tracker_records_no_protocol(net, davis, tmp_path):
     model = tmp_path / "model"
     net.save_pretrained(model)

@@ -132,6 +132,7 @@ def test_f_matches_pairwise_distances(seed):
     assert boundary_accuracy(found, truth) == pytest.approx(f_by_distances(found, truth), abs=1e-12)
 
 
+@pytest.mark.whole
 def test_j_and_f_on_real_masks(davis_masks):
     for found, truth in davis_masks:
         union = (found.astype(int) + truth > 0).sum()

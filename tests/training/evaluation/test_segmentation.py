@@ -266,6 +266,7 @@ def test_command_on_labelled_folder(checkpoint, tmp_path):
     assert json.loads(out)["pictures"] == 2
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("options", [(), ("-s", "ignore=[200]")])
 def test_command_reads_class_file(checkpoint, tmp_path, options):
     from PIL import Image

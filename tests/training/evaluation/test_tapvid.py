@@ -394,6 +394,7 @@ def test_lucas_kanade_follows_a_shift():
     assert hidden[1].tolist() == [False] * 4 + [True] * 2
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("both_ways", [False, True])
 def test_default_tracker_accepts_any_query_frame(both_ways):
     net = MidwayNetwork.from_pretrained("midway_pico")

@@ -131,6 +131,7 @@ _MAY_REST = (
 )
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("name", RUNS)
 def test_every_setting_is_read_and_traced_losses_have_formulas(name, monkeypatch):
     read = defaultdict(set)
@@ -161,6 +162,7 @@ def test_every_setting_is_read_and_traced_losses_have_formulas(name, monkeypatch
     assert " -\n" not in losses.replace("  ", " "), "every loss says where its formula is"
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=4)
 @pytest.mark.parametrize("name", RUNS)
 def test_autocast_losses_are_finite_float32(name):

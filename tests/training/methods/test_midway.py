@@ -120,6 +120,7 @@ def naive_losses(network, batch):
     return losses
 
 
+@pytest.mark.whole
 def test_losses_and_gradients_match_naive_implementation():
     method, batch = make(), views(dtype=torch.float64)
     method.network.double().centre.normal_()
@@ -304,6 +305,7 @@ def test_accumulation_matches_full_batch(name):
     assert_same(state(parts.network), state(whole.network), rtol=1e-9, atol=1e-10)
 
 
+@pytest.mark.whole
 def test_accumulation_matches_in_float32():
     batch, whole, parts = views(8), make(), make()
     backward(whole.network, batch)

@@ -120,6 +120,7 @@ def released_tables(*, epochs, steps_of_a_pass, samples_of_a_pass, peak):
     return rate, decay, momentum
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=1)
 @pytest.mark.parametrize(
     ("name", "items", "gpus", "repeats", "passes", "epochs", "pairs"),

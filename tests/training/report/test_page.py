@@ -62,6 +62,7 @@ def report(tmp_path_factory):
     return page
 
 
+@pytest.mark.whole
 def test_report_is_self_contained(report):
     parser = read(report)
     assert "script" not in parser.tags

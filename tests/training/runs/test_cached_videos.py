@@ -44,6 +44,7 @@ def sampled_frames(source):
     return {frame for clip in source.clips(0, 400, np.random.default_rng(0)) for frame in clip.frames}
 
 
+@pytest.mark.whole
 def test_held_out_frames_are_not_trained_on(tmp_path):
     _, parts = cached(tmp_path, "feature_cache.held_out=0.25")
     assert sampled_frames(parts.batches.source) == set(range(60))
@@ -57,6 +58,7 @@ def test_max_frames(tmp_path, caplog):
     assert "1 of 2" in caplog.text
 
 
+@pytest.mark.whole
 def test_too_little_held_out(tmp_path, caplog):
     overrides = ["feature_cache.held_out=0.001", "data.pattern=a.mp4", "steps=1"]
     run = Pretraining(load_config("small/projected_dynamics", [*SMALL, *overrides]), tmp_path / "run")
@@ -65,6 +67,7 @@ def test_too_little_held_out(tmp_path, caplog):
     assert "feature_cache.held_out=0.001" in caplog.text
 
 
+@pytest.mark.whole
 def test_still_frames_are_not_measured(tmp_path):
     texture = np.random.default_rng(0).integers(0, 256, (32, 32, 3), dtype=np.uint8)
     frames = [np.roll(texture, 4 * min(number, 33), axis=1) for number in range(40)]
@@ -82,6 +85,7 @@ def test_still_frames_are_not_measured(tmp_path):
     assert without_still < error()
 
 
+@pytest.mark.whole
 def test_unusable_video_stops_before_encoding(tmp_path, caplog):
     Path("videos/empty.mp4").touch()
     with pytest.raises(TooManyRejectedError, match=r"empty\.mp4.*0 bytes"):
@@ -93,6 +97,7 @@ def test_unusable_video_stops_before_encoding(tmp_path, caplog):
     assert "empty.mp4" in caplog.text
 
 
+@pytest.mark.whole
 def test_videos_may_change_before_training(tmp_path):
     cached(tmp_path, "feature_cache={}")
     Path("videos/a.mp4").unlink()
@@ -113,6 +118,7 @@ def test_features_in_use_are_kept(tmp_path):
     assert sorted(Path("features").iterdir()) == files
 
 
+@pytest.mark.whole
 def test_earlier_run_keeps_its_frames(tmp_path):
     (tmp_path / "checkpoints/step_1").mkdir(parents=True)
     _, parts = cached(tmp_path, "feature_cache={max_frames: 64, held_out: 0.25}")

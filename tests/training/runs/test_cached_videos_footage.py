@@ -97,6 +97,7 @@ def advice_of(error):
     return re.findall(r"[\w.]+=(?:null|frames|pack|\[[\d.,]+\])", str(error.value))
 
 
+@pytest.mark.whole
 def test_pairs_stay_within_shots(either_cache):
     write_video("data/a.mp4", [frame for shot in range(16) for frame in pan(6, shot)], fps=5)
     training, held_out = either_cache()
@@ -105,6 +106,7 @@ def test_pairs_stay_within_shots(either_cache):
     assert len({clip.frames[0] // 6 for clip in clips}) >= 14
 
 
+@pytest.mark.whole
 def test_listed_videos_are_cached_inside_the_run(either_cache):
     for path in ("a.mp4", "data/b.mp4"):
         write_video(path, pan(50), fps=5)
@@ -122,6 +124,7 @@ def test_damaged_images_are_skipped(either_cache):
     assert len(training.left_out) == 1
 
 
+@pytest.mark.whole
 def test_damaged_video_is_used_and_recorded():
     write_video("data/a.mp4", pan(100), fps=5)
     intact = Path("data/a.mp4").read_bytes()
@@ -171,6 +174,7 @@ def test_earlier_frame_cache_is_replaced():
     assert [file.name for file in RUN.rglob("*.npy")] == ["mine.npy"]
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("max_frames", [48, 1000])
 def test_quiet_camera_gives_its_motion(max_frames):
     yard = pan(1)
@@ -184,6 +188,7 @@ def test_quiet_camera_gives_its_motion(max_frames):
     assert list(read_footage(RUN).rejected) == ["still.mp4"]
 
 
+@pytest.mark.whole
 def test_half_a_minute_is_enough():
     write_video("data/a.mp4", pan(150), fps=5)
     cached(pairs=10_000)
@@ -192,6 +197,7 @@ def test_half_a_minute_is_enough():
         cached("frame_cache.max_frames=64", pairs=10_000)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("dtype", [np.uint16, np.float32])
 def test_caches_stretch(either_cache, dtype):
     write_stack(thermal(24, dtype))
@@ -236,6 +242,7 @@ def test_missing_images_separate_pairs():
     assert (9, 10) not in {clip.frames for clip in sample(training)}
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("recipe", "max_stride"), [("small/dora", 4), ("small/dynamo_window", 4), ("small/tcore", 16)])
 def test_longer_clips_fit(recipe, max_stride):
     write_video("data/a.mp4", pan(400), fps=5)

@@ -22,6 +22,7 @@ def _datasets(tmp_path, monkeypatch):
     write_datasets(Path("data"))
 
 
+@pytest.mark.whole
 def test_dry_run_prints_what_submit_requests():
     arguments = ("midway_vits", *SMALL_NETWORKS, "pretrain.data.epoch_pairs=70000", "--dry-run")
     code, printed, errors = command("reproduce", *arguments)
@@ -42,6 +43,7 @@ def test_dry_run_prints_what_submit_requests():
     assert f"--mem={max(int(row[6].removesuffix(' GiB')) for row in rows)}GB\n" in script
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("removed", "override", "named"),
     [
@@ -59,6 +61,7 @@ def test_dry_run_names_the_mistake(removed, override, named):
     assert named in errors
 
 
+@pytest.mark.whole
 def test_head_of_an_earlier_stage():
     chain = read_chain("midway_vits")
     pretrain, _, flow, _ = chain.stages

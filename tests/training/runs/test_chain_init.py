@@ -65,6 +65,7 @@ def test_init_from_pretraining_recipe_is_reproducible(tmp_path):
     assert all(check.passed for check in verify(tmp_path / "0"))
 
 
+@pytest.mark.whole
 def test_minimal_recipe_uses_defaults(tmp_path):
     (tmp_path / "mine.yaml").write_text("kind: init\nmodel: midway_pico_untrained\n")
     assert initialise(str(tmp_path / "mine.yaml"), tmp_path / "made").dtype == torch.float32

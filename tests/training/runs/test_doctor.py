@@ -101,6 +101,7 @@ def test_insufficient_disk_is_reported():
     assert "engine.keep_last" in advice
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("quick", "timed"), [(0, {2}), (1e9, {2, 4})])
 def test_real_steps_are_timed(tmp_path, monkeypatch, quick, timed):
     visits = set()

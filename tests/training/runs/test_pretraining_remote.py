@@ -43,6 +43,7 @@ def test_dry_run_counts_videos_in_shards(guarded):
     assert re.search(r"items in the data\W+6\W+data.source=webdataset", said)
 
 
+@pytest.mark.whole
 def test_remote_shards_can_be_replayed(guarded, tmp_path):
     source, path, gap, cache = guarded
     old = [source.replace("data", "replay", 1), path.replace("data", "replay", 1), "replay.share=0.5"]

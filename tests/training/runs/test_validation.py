@@ -53,6 +53,7 @@ def sampled_frames(source):
     return {(clip.name, frame) for clip in clips for frame in clip.frames}
 
 
+@pytest.mark.whole
 def test_held_out_frames_are_not_trained_on():
     for name in "abcd":
         write_clip(Path(f"videos/{name}.mp4"), 5)
@@ -64,6 +65,7 @@ def test_held_out_frames_are_not_trained_on():
     assert "1 video and 1 whole video" in run.learned()
 
 
+@pytest.mark.whole
 def test_validation_is_logged_and_changes_no_weight(caplog):
     caplog.set_level(logging.INFO, "midway_hub")
     finished(smoke("validation.every_steps=2"))
@@ -82,11 +84,13 @@ def test_long_run_is_probed_early(steps, unit, every):
     assert LabelProbe(None, steps, unit).every == every
 
 
+@pytest.mark.whole
 def test_trial_on_synthetic_scenes_is_not_validated():
     finished(smoke("validation.every_steps=100"))
     assert "held_out/feature_spread" not in read_run("run").series
 
 
+@pytest.mark.whole
 def test_resumed_run_keeps_its_frames_and_initial_metrics():
     config = smoke(*VIDEOS, "engine.checkpoint_every_steps=2")
     summary = finished(config).learned()
@@ -97,12 +101,14 @@ def test_resumed_run_keeps_its_frames_and_initial_metrics():
         pretrain(smoke(*VIDEOS, "validation.held_out=0.5"), Path("run"))
 
 
+@pytest.mark.whole
 def test_still_footage_falls_back_to_synthetic_scenes(caplog):
     write_video("videos/long.mp4", [np.full((64, 64, 3), 90, dtype=np.uint8)] * 40, fps=10)
     assert "synthetic" in finished(smoke(*VIDEOS)).learned()
     assert "long.mp4" in caplog.text
 
 
+@pytest.mark.whole
 def test_too_little_footage_is_named(caplog):
     run = finished(smoke(*VIDEOS, "validation.held_out=0.001"))
     assert "validation.held_out=0.001" in caplog.text

@@ -78,6 +78,7 @@ def test_every_method_continues_from_released_weights(name):
     assert all(loss.isfinite() for loss in method.network.train()(batch).losses.values())
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=4)
 @pytest.mark.parametrize("name", sorted(all_methods()))
 def test_every_method_loads_its_own_heads(name, tmp_path):
@@ -94,6 +95,7 @@ def test_every_method_loads_its_own_heads(name, tmp_path):
     assert after.continued.alone == 0
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     "name", sorted(name for name, each in all_methods().items() if issubclass(each, BackboneMethod))
 )
@@ -108,6 +110,7 @@ def test_backbone_methods_load_convolutional_encoder(name, tmp_path):
     assert {"student_matrices_x0.5", "student_matrices_x0.0625"} <= rates.keys()
 
 
+@pytest.mark.whole
 def test_checkpoint_architecture_overrides_recipe_not_user():
     assert smoke().model["embed_dim"] == 48
     assert smoke(PICO).model == {}
@@ -149,6 +152,7 @@ def test_encoder_only_checkpoint_gets_new_dynamics(tmp_path):
     assert method_of(config).readable.config.levels == [2, 1, 0]
 
 
+@pytest.mark.whole
 def test_head_warmup_and_layer_decay():
     config = smoke(PICO, "steps=8", "start.head_warmup_steps=2", "start.layer_decay=0.5", "method.warmup_epochs=0")
     parts = build_parts(config)
@@ -218,6 +222,7 @@ def test_export_saves_heads_separately(tmp_path):
     assert told(fresh)["weights of the student head"] == "all 8 tensors start from scratch: start.heads=reinitialised"
 
 
+@pytest.mark.whole
 def test_converted_heads_give_the_same_outputs(tmp_path):
     def smaller(entries):
         entries["dino_loss"]["center"] = torch.randn(1, 32)
@@ -251,6 +256,7 @@ def test_invalid_start_weights_are_explained(tmp_path):
 # Replay
 
 
+@pytest.mark.whole
 def test_every_step_includes_replayed_pairs():
     config = smoke("data.visits_per_step=4", "replay.share=0.25")
     lines = told(config)
@@ -265,6 +271,7 @@ def test_every_step_includes_replayed_pairs():
     assert batches.fingerprint()["replay"]["seed"] != batches.fingerprint()["seed"]
 
 
+@pytest.mark.whole
 def test_replay_is_split_across_processes(sample_videos):
     clip = sample_videos / "dog_mpeg4.mp4"
     old = ["replay.share=0.5", "replay.source=videos", f"replay.path={clip}", "data.visits_per_step=4"]
@@ -331,6 +338,7 @@ def test_continue_starts_from_all_of_midway_dino_s16():
     assert all(parameter.grad is None for parameter in model.teacher.parameters())
 
 
+@pytest.mark.whole
 @pytest.mark.matrix(keep=1)
 @pytest.mark.parametrize("blocks", [0, 1])
 def test_only_the_last_blocks_are_trained(blocks, tmp_path):
@@ -346,6 +354,7 @@ def test_only_the_last_blocks_are_trained(blocks, tmp_path):
     assert not torch.equal(before["dynamics.motion_tokens"], after["dynamics.motion_tokens"])
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("recipe", "override"),
     [

@@ -100,6 +100,7 @@ def take_steps(task, batch, steps=3):
 # -- what it starts from
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("kept", ["teacher", "student"])
 def test_flow_network_keeps_one_encoder(tmp_path, kept):
     net = make_tiny_net()
@@ -140,6 +141,7 @@ def head_tensors(network, which="flow_head"):
     return {name: value for name, value in network.state_dict().items() if name.startswith(f"{which}.")}
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("changes", [{"tile": (48, 64)}, {"tiled": True}, {"scale_bounds": (0.5, 3.0)}])
 def test_flow_head_loads_despite_tile_or_bounds(tmp_path, changes, caplog):
     first = flow_network(tmp_path)
@@ -173,6 +175,7 @@ def test_wider_flow_head_loads_partially(tmp_path, caplog):
 OTHER_HEAD = replace(FLOW_HEAD, layer_dims=(4, 4, 4, 4), feature_dim=4, scale_bounds=(0.5, 3.0), tiled=True)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     "named", [(), ("tiled",), ("layer_dims",), ("feature_dim", "last_dim"), ("scale_bounds", "tiled")]
 )
@@ -190,6 +193,7 @@ def test_new_head_uses_the_given_config(tmp_path):
     assert starting_network(start, OTHER_HEAD, which="flow_head", seed=1, named=()).flow_head.config == OTHER_HEAD
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("named", "slide"), [((), (32, 16)), (("slide",), None), (("layers",), (32, 16))])
 def test_segmentation_head_inherits_sliding_windows(tmp_path, named, slide):
     segmentation_start(saved(tmp_path), slide=(32, 16)).save_pretrained(tmp_path / "again")
@@ -210,6 +214,7 @@ def segmentation_start(weights, classes=CLASSES, *, freeze=True, dynamics="pretr
 UPERNET = {"name": "upernet", "layers": (0, 1, 1, 2), "channels": 16, "pool_scales": (1, 2)}
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("classes", "head", "fresh"),
     [
@@ -232,6 +237,7 @@ def test_new_classes_reset_only_the_classifier(tmp_path, classes, head, fresh):
         assert torch.equal(value, before[name]) is (name not in anew), name
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("features", "layers"), [("encoder", (1,)), ("backward", (-1,))])
 def test_new_dynamics_reset_dependent_heads(tmp_path, features, layers):
     first = segmentation_start(saved(tmp_path), features=features, layers=layers)
@@ -241,6 +247,7 @@ def test_new_dynamics_reset_dependent_heads(tmp_path, features, layers):
     assert torch.equal(first.state_dict()[name], again.state_dict()[name]) is (features == "encoder")
 
 
+@pytest.mark.whole
 def test_flow_without_dynamics_needs_reinitialised(tmp_path):
     make_tiny_net(dynamics=False).save_pretrained(tmp_path / "dino")
     with pytest.raises(ValueError, match=r"has no dynamics.*start\.dynamics=reinitialised"):
@@ -265,6 +272,7 @@ def test_dry_run_reports_loaded_weights(tmp_path):
     assert told["nobody/has_this"]["kept of the checkpoint"] == "known after the download"
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("freeze", [True, False])
 def test_other_head_is_kept_when_frozen(tmp_path, caplog, freeze):
     flow_network(tmp_path).save_pretrained(tmp_path / "flow")
@@ -274,6 +282,7 @@ def test_other_head_is_kept_when_frozen(tmp_path, caplog, freeze):
     assert ("dropping the checkpoint's flow_head" in caplog.text) != freeze
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("flow", "start", "features", "kept"),
     [
@@ -368,6 +377,7 @@ def test_cross_entropy_averages_over_all_pixels(tmp_path):
     torch.testing.assert_close(found.double(), each.mean(), atol=1e-5, rtol=1e-5)
 
 
+@pytest.mark.whole
 def test_unlabelled_batch_has_zero_loss(tmp_path):
     for mean_over in ("all", "valid"):
         task = segmentation_task(tmp_path)
@@ -378,6 +388,7 @@ def test_unlabelled_batch_has_zero_loss(tmp_path):
         assert loss == 0
 
 
+@pytest.mark.whole
 def test_upernet_auxiliary_head_trains_without_export(tmp_path):
     task = segmentation_task(tmp_path, name="upernet", layers=(0, 1, 1, 2), channels=16, pool_scales=(1, 2))
     losses = task.network(PICTURES).losses
@@ -448,6 +459,7 @@ def test_two_warmup_settings_are_rejected():
         OptimizationSettings(warmup_epochs=1, warmup_steps=10)
 
 
+@pytest.mark.whole
 def test_frozen_target_path_gets_no_gradient(tmp_path):
     sides = {}
     for path in ("shared", "frozen"):
@@ -524,6 +536,7 @@ def test_head_classes_cannot_be_set():
         load_task_config("segmentation", "segmentation_synthetic_small", ["task.head.classes=[a,b]"])
 
 
+@pytest.mark.whole
 def test_dynamics_loss_detaches_its_target(tmp_path):
     torch.manual_seed(0)
     model = flow_network(tmp_path)
@@ -585,6 +598,7 @@ def test_plan_names_the_trained_parts(override, trained):
     assert {each.name: each.value for each in plan.derived}["trains"] == trained
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("local_attention", [False, True])
 def test_new_dynamics_keep_the_projection(tmp_path, local_attention):
     pretrained = make_projected_net()

@@ -30,6 +30,7 @@ def example(seed=0, **degrade):
     return examples.example(0, np.random.default_rng(seed))
 
 
+@pytest.mark.whole
 def test_initialises_from_pyramid_or_own_weights(tmp_path):
     pyramid = MidwayNetwork.from_pretrained("midway_pico_fast").flow_head.state_dict()
     net = started()
@@ -41,6 +42,7 @@ def test_initialises_from_pyramid_or_own_weights(tmp_path):
     torch.testing.assert_close(started(str(tmp_path)).flow_head.state_dict(), net.flow_head.state_dict())
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("networks", "frozen", "trained"),
     [
@@ -58,6 +60,7 @@ def test_only_active_unfrozen_networks_are_trained(networks, frozen, trained):
             assert parameter.requires_grad == (name.split(".")[0] in trained), name
 
 
+@pytest.mark.whole
 def test_unknown_frozen_submodule_lists_choices():
     with pytest.raises(ValueError, match=r"task\.frozen.*'corse'.*coarse, fine"):
         FlowNetwork(started(), FlowSettings(frozen=("corse",)), freeze=False)
@@ -108,6 +111,7 @@ def test_streaks_hide_forward_motion():
     assert changes[1] < 0.5 * changes[0]
 
 
+@pytest.mark.whole
 def test_lane_markings_move_with_the_ground():
     driving = STILL.model_dump() | {"camera_forward": 1.0, "still_camera": 0.0}
     settings = {"objects": (0, 0), "ground_probability": 1, "motion": driving, "effects": CLEAR}

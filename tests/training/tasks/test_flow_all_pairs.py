@@ -27,6 +27,7 @@ def batch(**more):
     return {"source": source, "target": target, "flow": flow, "valid": torch.ones(1, 32, 64) > 0, **more}
 
 
+@pytest.mark.whole
 def test_pixel_weights_scale_the_losses():
     task = FlowTask(network(dynamics=True), FlowSettings(latent_weight=1), LENGTH).network.eval()
     plain = task(batch()).losses
@@ -35,6 +36,7 @@ def test_pixel_weights_scale_the_losses():
         torch.testing.assert_close(weighted[name], 3 * plain[name])
 
 
+@pytest.mark.whole
 def test_latent_loss_is_minimal_at_ground_truth(monkeypatch):
     net = network(dynamics=True)
     task = FlowTask(net, FlowSettings(latent_weight=1), LENGTH).network.eval()
@@ -49,6 +51,7 @@ def test_latent_loss_is_minimal_at_ground_truth(monkeypatch):
     assert loss(-0.25, 0.5) > 1
 
 
+@pytest.mark.whole
 def test_subpatch_matching_prefers_the_true_direction():
     task = FlowTask(network(dynamics=True), FlowSettings(latent_weight=1), LENGTH).network.eval()
     source = batch()["source"]
@@ -71,6 +74,7 @@ def test_latent_weight_needs_warping_dynamics():
         FlowTask(network(), FlowSettings(latent_weight=0.5), LENGTH)
 
 
+@pytest.mark.whole
 def test_start_head_comes_from_another_checkpoint(tmp_path):
     body = MidwayNetwork(MidwayConfig(**WARPING))
     body.save_pretrained(tmp_path / "body")

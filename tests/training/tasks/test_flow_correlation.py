@@ -73,6 +73,7 @@ def test_invalid_flow_changes_neither_loss_nor_gradient():
         assert torch.equal(one, other)
 
 
+@pytest.mark.whole
 def test_estimates_are_upsampled_to_pixels(saved):
     net = network(saved).eval()
     with torch.no_grad():
@@ -83,6 +84,7 @@ def test_estimates_are_upsampled_to_pixels(saved):
     torch.testing.assert_close(estimates[0].mean(), 8 * sequence.coarse[0].mean(), rtol=0.1, atol=1e-3)
 
 
+@pytest.mark.whole
 def test_octaves_halve_frames_before_matching(saved):
     task = FlowTask(network(saved), FlowSettings(octaves=1), LINE)
     task.network(task.network.dummy_batch())
@@ -120,6 +122,7 @@ def test_losses_train_head_and_backbone(saved):
         assert any(parameter.grad is not None and parameter.grad.any() for parameter in part.parameters())
 
 
+@pytest.mark.whole
 def test_scale_loss_does_not_train_flow(saved):
     task = FlowTask(network(saved), FlowSettings(scale_weight=1.0), LINE)
     task.network(batch()).losses["scale"].backward()
@@ -128,6 +131,7 @@ def test_scale_loss_does_not_train_flow(saved):
     assert change.weight.grad[2].any()
 
 
+@pytest.mark.whole
 def test_zero_occluded_weight_ignores_occlusions(saved):
     task = FlowTask(network(saved), FlowSettings(occluded_weight=0.0, scale_weight=0.0), LINE)
     hidden = {**batch(), "occluded": torch.ones(2, 32, 48, dtype=torch.bool)}

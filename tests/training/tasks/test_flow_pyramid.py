@@ -41,6 +41,7 @@ def test_muon_orthogonalises_and_resumes_exactly():
     assert all(map(torch.equal, layer.parameters(), other.parameters(), strict=True))
 
 
+@pytest.mark.whole
 def test_reused_examples_are_correct_and_reproducible():
     data = FlowData(world=SHIFTING, reuse=True)
     examples, motions = data.examples(), set()
@@ -53,6 +54,7 @@ def test_reused_examples_are_correct_and_reproducible():
     assert len(motions) > 3
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("max_scale", "counts"), [(0.1, False), (17, True)])
 def test_teacher_labels_confident_pixels(max_scale, counts):
     data = FlowData(world=SHIFTING, teacher={"videos": sample_clip(), "share": 1, "max_scale": max_scale})

@@ -13,6 +13,7 @@ def frames(seed=0, size=(24, 32)):
     return torch.rand(1, 3, *size, generator=torch.Generator().manual_seed(seed))
 
 
+@pytest.mark.whole
 def test_gradients_of_the_census_are_those_of_its_values():
     one, other = (torch.rand(1, 3, 4, 5, dtype=torch.float64).requires_grad_() for _ in range(2))
     assert torch.autograd.gradcheck(census_distance, (one / 50, other / 50), atol=1e-5)

@@ -122,6 +122,7 @@ def test_finished_pack_is_reused(clips, packed):
     assert (report.shards_kept, report.shards_made, report.frames) == (4, 0, 253)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("form", FORMS)
 def test_damaged_video_is_rejected(damaged_clip, tmp_path, form):
     settings = PackSettings(form=form, max_rejected=0.5, **ALONE)

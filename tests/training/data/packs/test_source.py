@@ -43,6 +43,7 @@ def draw(source: ClipSource, count: int, seed: int = 0) -> list:
     return [pair for index in range(len(source)) for pair in source.clips(index, count, np.random.default_rng(seed))]
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("gap", [GAP, GapSettings(seconds=(0.4, 0.9))], ids=str)
 @pytest.mark.parametrize("form", FORMS)
 def test_pairs_match_original_videos(clips, packs, form, gap):
@@ -59,6 +60,7 @@ def test_trimmed_video_starts_at_visible_frame(packs, form):
     assert [number_of(pair.first) - pair.frames[0] for pair in pairs] == [17] * 6
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("form", "error"), [("jpeg", 3.0), ("h264", 5.0)])
 def test_packed_frames_match_resized_originals(tmp_path, form, error):
     clip = sample_clip()
@@ -169,12 +171,14 @@ def test_pack_source_is_picklable(packs):
     assert len(copy) == 4
 
 
+@pytest.mark.whole
 def test_fingerprints_distinguish_packs(packs, tmp_path, clips):
     pack(clips, tmp_path / "other", PackSettings(jpeg_quality=91, processes=1))
     prints = [PackSource(path, GAP).fingerprint() for path in (packs["jpeg"], packs["h264"], tmp_path / "other")]
     assert len({fingerprint["hash"] for fingerprint in prints}) == 3
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("form", FORMS)
 def test_forecast_matches_pack_size(clips, packs, tmp_path, form):
     expected = forecast(clips, tmp_path / "new", PackSettings(form=form, processes=1))

@@ -195,6 +195,7 @@ def _more_saturated(colour):
     return 255 * np.array(colorsys.hsv_to_rgb(hue, min(2 * saturation, 1), value))
 
 
+@pytest.mark.whole
 def test_distortions_have_probability_one_half():
     image = np.full((1, 1, 3), (90, 130, 170), dtype=np.uint8)
     generator = rng()

@@ -309,6 +309,7 @@ def test_errors_contain_no_secrets(shards, opened):
     assert "also-secret" not in str(told.value)
 
 
+@pytest.mark.whole
 def test_remote_pack_matches_local_pack(tmp_path, opened):
     (tmp_path / "videos").mkdir()
     for name in ("a", "b", "c"):

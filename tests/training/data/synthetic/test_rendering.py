@@ -112,6 +112,7 @@ def test_whole_patch_shift_translates_the_image():
         assert (here.int() - there.int()).abs().max() <= 1
 
 
+@pytest.mark.whole
 def test_render_alike_keeps_the_motion():
     settings = WORLD.model_copy(update={"objects": (2, 2), "ground_probability": 0.0, "wall_probability": 0.0})
     scenes, others = render_alike(settings, SEEDS, range(100, 116), flow=[(1, 0)])
@@ -206,6 +207,7 @@ def test_sideways_motion_gives_parallax():
     np.testing.assert_allclose(moved.flatten(1), expected, rtol=1e-3, atol=1e-3)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("limit", [0.05, 0.25])
 def test_displacement_limit_is_respected(limit):
     motion = MotionSettings(displacement=(limit, limit))

@@ -26,6 +26,7 @@ def around(values, x, y):
     return values[..., top : top + 2, left : left + 2].reshape(*values.shape[:-2], 4), weights
 
 
+@pytest.mark.whole
 def test_track_frames_match_render_clip(clips):
     for clip, tracks in clips:
         assert torch.equal(clip.frames, tracks.frames)

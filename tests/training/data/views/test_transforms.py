@@ -394,6 +394,7 @@ def test_views_use_imagenet_normalisation(dtype):
     assert torch.equal(views["globals"], before)
 
 
+@pytest.mark.whole
 def test_contact_sheet_shows_frames_and_views(pairs):
     sheet = contact_sheet(pairs[0], draws_for(pairs, SMALL.model_copy(update={"local_count": 8}))[0])
     assert sheet.width == 1240

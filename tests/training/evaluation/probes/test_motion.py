@@ -71,31 +71,37 @@ class FiltersWithLatents(FixedFilters):
         return SimpleNamespace(latents=[self.latents(source, target)])
 
 
+@pytest.mark.whole
 def test_matching_finds_the_flow(crops):
     scores = score(FixedFilters(), crops)
     assert scores.keys() == {MATCHING}
     assert scores[MATCHING] > 0.9
 
 
+@pytest.mark.whole
 def test_latents_of_both_frames_give_the_flow(crops):
     assert score(FiltersWithLatents(match_patches), crops)[LATENTS] > 0.9
 
 
+@pytest.mark.whole
 def test_latents_that_ignore_the_target_score_zero(crops):
     network = FiltersWithLatents(lambda source, target: F.adaptive_avg_pool2d(source, 2))
     assert abs(score(network, crops)[LATENTS]) < 0.05
 
 
+@pytest.mark.whole
 def test_constant_latents_score_zero(crops):
     assert score(FiltersWithLatents(lambda source, target: torch.ones(len(source), 4)), crops)[LATENTS] == 0
 
 
+@pytest.mark.whole
 def test_shuffled_pairs_score_zero(crops):
     shuffled = [dataclasses.replace(crop, target=crops[index - 1].target) for index, crop in enumerate(crops)]
     scores = score(FiltersWithLatents(match_patches), shuffled)
     assert scores == pytest.approx({MATCHING: 0, LATENTS: 0}, abs=0.05)
 
 
+@pytest.mark.whole
 def test_outputs_that_are_not_finite_are_refused(crops):
     with pytest.raises(ValueError, match="NaN"):
         score(FiltersWithLatents(lambda source, target: source / 0), crops)
@@ -109,6 +115,7 @@ def test_latents_are_the_finest_levels_minus_their_reverse(tiny_net):
     torch.testing.assert_close(describe_pairs([tiny_net], pixels, False)[0], expected.flatten(1), rtol=1e-3, atol=1e-5)
 
 
+@pytest.mark.whole
 @torch.no_grad()
 def test_networks_share_their_encoder(crops):
     first = make_tiny_net()

@@ -18,6 +18,7 @@ def frames_of(samples):
     return {(sample.video, number) for sample in samples for number in (sample.frame, *sample.neighbours)}
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("gap", [1, 3])
 def test_long_video_is_sampled(tmp_path, gap):
     write_video(tmp_path / "long.mp4", (scene(time)[0] for time in range(600)), fps=30)

@@ -81,6 +81,7 @@ def test_logits_use_flow_only_at_guides():
     assert network.logits(image, flow, guides).shape == (1, 2, 9, 32, 32)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(
     ("name", "laterals", "merge", "sides"),
     [
