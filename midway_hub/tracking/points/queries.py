@@ -14,7 +14,6 @@ from midway_hub.tracking.points.backend import grid_points
 SUMMARY_LABEL = re.compile(r"((grand|sub)[ -]?)?(totals?|sum|mean|average|median)\W*", re.IGNORECASE)
 FRAME_COLUMNS = ("frame", "frames", "t", "frame_index", "frame_idx", "frame_number", "frame_id", "query_frame")
 TIME_COLUMNS = ("time", "seconds", "timestamp", "time_(s)", "time_s")
-FRAME_PROPERTY = re.compile(r"(frame|slice)s?[_-]?(width|height|size|thickness|rate|per_second)")
 FRAME_LIMIT = 2**53  # cells are parsed as float64, which cannot tell larger frame numbers apart
 FRAME_IN_NAME = re.compile(r"(\d+)(?:\.[a-z]+)?$", re.IGNORECASE)  # as in DeepLabCut's `img004.png`
 MASK_POINTS = 64  # about as many points are spread over a mask by default
@@ -60,9 +59,8 @@ def _parse_query(query: str, default_frame: int) -> tuple[float, float, int]:
 def read_queries(path: str | Path, *, default_frame: int = 0) -> tuple[np.ndarray, np.ndarray]:
     """Read query points from a CSV file with the columns `x`, `y` and, optionally, `frame`.
 
-    Other columns are ignored, with two exceptions. Without `frame`, a column that gives times or frames in another way,
-    such as ImageJ's `Slice`, is refused. So is a summary row: one that has a label such as `Total` or `Mean`, and whose
-    x and y are the sum, mean or median of the rows above it.
+    Other columns are ignored, with two exceptions. Without `frame`, a column that may give times or frames in another
+    way, such as ImageJ's `Slice`, is refused. So is a later row that has a label such as `Total` or `Mean`.
 
     Args:
         path: The file, as a program or a spreadsheet saved it.
@@ -78,16 +76,14 @@ def read_queries(path: str | Path, *, default_frame: int = 0) -> tuple[np.ndarra
 
 
 def _refuse_summaries(table: Table, points: np.ndarray) -> None:
-    """Refuse a row that is labelled as a summary, and is the sum, mean or median of at least two different points."""
+    """Refuse a row that is labelled as a summary of the rows above. A point may be called `median`, as on a road."""
     for row, (line, cells) in enumerate(table.rows):
         label = next(filter(SUMMARY_LABEL.fullmatch, cells), None)
-        above = points[:row]
-        if label is None or (above == points[0]).all():
+        if label is None or row == 0:
             continue
-        summaries = np.stack([above.sum(axis=0), above.mean(axis=0), np.median(above, axis=0)])
-        if np.isclose(points[row], summaries, rtol=0.01, atol=1).all(axis=1).any():  # spreadsheets save rounded cells
+        if "median" not in label.lower() or np.abs(points[row] - np.median(points[:row], axis=0)).max() < 1:
             raise ValueError(
-                f"{table.path}, line {line}: {label!r} sums up other rows, and is not a point; delete all summary rows"
+                f"{table.path}, line {line}: {label!r} sums up other rows, and is not a point; delete the row"
             )
 
 
@@ -113,8 +109,7 @@ def queries_from_table(table: Table, *, default_frame: int = 0) -> tuple[np.ndar
 
 def _may_name_frames(column: str) -> bool:
     """Return whether a column gives times or frames in an unknown way; ImageJ's slices, for example, count from 1."""
-    mentions_frames = "frame" in column or column.startswith("slice")
-    return column in TIME_COLUMNS or (mentions_frames and not FRAME_PROPERTY.search(column))
+    return column in TIME_COLUMNS or "frame" in column or column.startswith("slice")
 
 
 def _deeplabcut_frames(table: Table) -> np.ndarray:

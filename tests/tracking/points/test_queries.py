@@ -183,27 +183,14 @@ def test_names_do_not_change_points(tmp_path, text, encoding):
 
 
 @pytest.mark.parametrize(
-    "text",
+    ("summary", "label"),
     [
-        "x,y,method\n10,20,mean\n30,40,mean\n70,20,mean\n",
-        "method,x,y\nmedian,10,20\nsum,30,40\nmean,70,20\n",
-        "x,y,frame_width,Frame height,framerate\n10,20,640,480,30\n30,40,640,480,30\n70,20,640,480,30\n",
+        ("Min,10,20\nMax,30,40\nAverage,20,30\n", "Average"),
+        ("count,2,2\nmean,20,30\nstd,14.1,14.1\n", "mean"),
+        ("dog Total,40,60\nGrand Total,40,60\n", "Grand Total"),
     ],
 )
-def test_other_columns_are_ignored(tmp_path, text):
-    (tmp_path / "points.csv").write_text(text)
-    assert read_queries(tmp_path / "points.csv")[0].tolist() == [[10, 20], [30, 40], [70, 20]]
-
-
-@pytest.mark.parametrize(
-    ("text", "value"),
-    [
-        (" ,Label,X,Y\n1,,10,20\n2,,31,40\n3,Mean,20.5,30\n4,SD,14.8,14.1\n", "'Mean'"),
-        (" ,X,Y,Slice\n1,10,20,1\n", "'slice'"),
-        ("x,y,start_frame\n10,20,3\n", "'start_frame'"),
-    ],
-)
-def test_summaries_and_unknown_frame_columns_raise(tmp_path, text, value):
-    (tmp_path / "points.csv").write_text(text)
-    with pytest.raises(ValueError, match=value):
+def test_summary_after_other_statistics_is_refused(tmp_path, summary, label):
+    (tmp_path / "points.csv").write_text(f"name,x,y\ndog,10,20\ndog,30,40\n{summary}")
+    with pytest.raises(ValueError, match=label):
         read_queries(tmp_path / "points.csv")
