@@ -203,7 +203,7 @@ def curate(
         kept = [each for each in candidates if not each.reason]
         files = [each.video for each in kept]
         if cut is not None:
-            clips = cut_out(kept, cut, indexed=opened.videos, reader=reader, stretch=opened.stretched, progress=bars)
+            clips = cut_out(kept, cut, reader=reader, stretch=opened.stretched, progress=bars)
             files = [str(path.resolve()) for path in clips]
     write_list(files, out)
     others = candidates[len(kept) :]

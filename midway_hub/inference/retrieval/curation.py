@@ -1,6 +1,6 @@
 """Select a diverse subset of an index's videos or moments (k-center), and cut moments out."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
@@ -18,7 +18,6 @@ from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.inference.retrieval.index import STILL, MomentIndex
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
-from midway_hub.migrations.cut_clips import earlier_clip_prefixes
 
 DUPLICATE = 0.95  # cosine similarity from which two videos count as near-duplicates
 CUT = 0.1  # tolerance in seconds when a moment is cut at whole frames
@@ -104,7 +103,6 @@ def cut_out(
     kept: list[Candidate],
     folder: Path,
     *,
-    indexed: Iterable[str] = (),
     reader: str = "auto",
     stretch: bool = False,
     progress: Progress = no_progress,
@@ -112,20 +110,14 @@ def cut_out(
     """Write moments as videos of their own, at full resolution, and yield the files.
 
     A clip is named after its video, the video's checksum and its times. An existing clip is not written again.
-
-    Args:
-        indexed: All videos of the index, to recognise the clips that earlier releases cut from them.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    earlier_prefixes = earlier_clip_prefixes(indexed)
     checksum = cache(file_crc)
     for number, moment in enumerate(sorted(kept, key=lambda each: (each.video, each.start))):
         source = Path(moment.video)
         digits = "08.2f" if moment.end - moment.start >= CUT else "012.6f"  # moments of high-speed footage
-        suffix = f"-{moment.start:{digits}}-{moment.end:{digits}}.mp4"
-        path = folder / f"{earlier_prefixes.get(moment.video)}{suffix}"
-        if moment.video not in earlier_prefixes or not path.exists():
-            path = folder / f"{source.stem}-{checksum(source):08x}{'-stretched' if stretch else ''}{suffix}"
+        video_name = f"{source.stem}-{checksum(source):08x}{'-stretched' if stretch else ''}"
+        path = folder / f"{video_name}-{moment.start:{digits}}-{moment.end:{digits}}.mp4"
         if not path.exists():
             with open_video(source, reader=reader, stretch=stretch) as video:
                 first, times = _frames_within(np.append(video.timestamps, video.duration), moment.start, moment.end)

@@ -420,14 +420,6 @@ def test_videos_of_equal_name_and_size_get_separate_clips(namesakes, tmp_path):
     assert clips[0].read_bytes() == b"finished"
 
 
-def test_earlier_clips_are_reused_unless_ambiguous(namesakes, tmp_path):
-    videos = [moment.video for moment in namesakes]
-    earlier = tmp_path / f"clip-{Path(videos[0]).stat().st_size:x}-00000.00-00001.00.mp4"
-    earlier.touch()
-    assert [*cut_out(namesakes[:1], tmp_path, indexed=videos[:1])] == [earlier]
-    assert [*cut_out(namesakes[:1], tmp_path, indexed=videos)] != [earlier]
-
-
 @pytest.mark.parametrize("has_dynamics", [True, False])
 def test_index_without_motion_names_the_cause(has_dynamics):
     index = replace(made_up(2), strength=torch.zeros(2), motion_axes=torch.eye(3 if has_dynamics else 1))
