@@ -60,7 +60,8 @@ SEGMENTATION_HEAD = "coco_segmentation_head"  # 27 classes of real scenes; it re
 MOTION_SEGMENTER = "motion_segmenter_pico"  # bundled, but no `MidwayNetwork`, and so without an entry
 
 TASKS = ("features", "motion", "flow", "segmentation")
-HEAD_TASKS = ("flow", "segmentation")  # the tasks that a head does
+HEAD_TASKS = ("flow", "segmentation")
+"""A network has at most one head for each. Its attribute and its key in `config.json` are `<task>_head`."""
 FLOW_BASELINES = ("dis", "raft_large", "raft_small")  # flow estimators of other libraries, beside `ptlflow:NAME`
 
 _SUPERSEDED = [name for each in RELEASES.values() if each != CURRENT for name in (each.full_model, each.flow_model)]

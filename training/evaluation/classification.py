@@ -137,7 +137,7 @@ def _refuse_unused_splits(root: Path) -> None:
         if split and len(folders(folder)) > 1:
             raise ValueError(
                 f"{folder} looks like a split, but {root} contains {some_of(folders(root))}; expected the splits "
-                "train/ and val/. Rename the folders, or pass the one that contains the classes"
+                "train/ and val/. Pass the folder that contains the classes. If it is a class, rename it"
             )
 
     subfolders = [folder / name for folder in classes for name in folders(folder)]

@@ -17,8 +17,6 @@ from midway_hub.models.layers.sampling import differs_from_sample, sample_weight
 from midway_hub.models.rules import PartConfig
 from midway_hub.registry import HEAD_TASKS
 
-"""A network has at most one head per task. Its attribute and its key in `config.json` are `<task>_head`."""
-
 KIND_KEYS = {"flow": "kind", "segmentation": "name"}  # the configuration key that selects the class
 DEFAULT_KINDS = {"flow": "dpt", "segmentation": "linear"}
 
