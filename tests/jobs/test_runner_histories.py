@@ -240,7 +240,16 @@ def test_rerun_equals_a_clean_run_or_refuses(command, seed, networks, tmp_path, 
         assert history.may_refuse, f"{story}: {last.output}"
         assert "--overwrite" in last.output, f"{story}: {last.output}"
         assert {path: path.read_bytes() for path in before} == before, story
-        assert history.call("--overwrite").exit_code == 0, story
+        again = history.call("--overwrite")
+        if again.exit_code and command in ("features", "motion"):
+            # The output of a removed input may be of the other model, and a folder of features cannot mix them.
+            inputs = {path.name for path in Path("videos").iterdir()}
+            (orphan,) = (path for path in results("out") if path.stem not in inputs)
+            assert orphan.name in again.output, f"{story}: {again.output}"
+            assert {path: path.read_bytes() for path in before} == before, story
+            orphan.unlink()
+            again = history.call("--overwrite")
+        assert again.exit_code == 0, f"{story}: {again.output}"
 
     assert history.call(out="clean").exit_code == 0
     assert len(results("clean")) >= 2
