@@ -51,6 +51,7 @@ def forget_cached_receipts(folder):
 
 def forget_receipts(folder, videos=Path("videos")):
     """Make them look as releases without receipts left them, whose records had the times and samples of the inputs."""
+    forget_cached_receipts(folder)  # first, since the cache may have those of an earlier test at the same path
     for file in [*Path(folder).rglob("flow.json"), *Path(folder).rglob("classes.json")]:
         record = json.loads(file.read_bytes())
         store = ReceiptStore(file.parent, {}, file.name)
@@ -72,6 +73,5 @@ def forget_receipts(folder, videos=Path("videos")):
             record["overwritten"] = True
         record.pop("receipts", None)
         file.write_text(json.dumps(record))
-    forget_cached_receipts(folder)
     for journals in [*Path(folder).rglob(RECEIPTS)]:
         shutil.rmtree(journals)

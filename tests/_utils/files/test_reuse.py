@@ -152,7 +152,7 @@ def action_evaluation(net):
 
 
 def image_features(net):
-    extract_image_features(network_encoder(net, net.image_processor, name="net"), FILES, keep=OUT)
+    extract_image_features(network_encoder(net, net.image_processor, name="net"), FILES, cache=OUT)
 
 
 # Changes
