@@ -51,7 +51,7 @@ def test_scores_are_those_of_kernel_ridge_regression(num_earlier, num_recent):
 @pytest.mark.whole
 def test_memory_is_renewed_only_with_its_samples(monkeypatch):
     monkeypatch.setattr(track, "MEMORY_INTERVAL", 4)
-    monkeypatch.setattr(track, "MIN_TRUST", 1)  # every frame is encoded
+    monkeypatch.setattr(track, "MIN_CONFIDENCE", 1)  # every frame is encoded
     frames, labels = disc_frames([{1: (30 + 4 * number, 30)} for number in range(7)])
     tracker = mh.ObjectTracker("midway_pico", size=64)
     with patch.object(Memory, "__init__", autospec=True, side_effect=Memory.__init__) as made:
