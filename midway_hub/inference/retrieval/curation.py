@@ -13,6 +13,7 @@ from torch import Tensor
 
 from midway_hub._utils.files.atomic import whole_file
 from midway_hub._utils.files.hashes import file_crc
+from midway_hub._utils.files.names import name_with_suffix
 from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.inference.retrieval.index import STILL, MomentIndex
@@ -116,8 +117,9 @@ def cut_out(
     for number, moment in enumerate(sorted(kept, key=lambda each: (each.video, each.start))):
         source = Path(moment.video)
         digits = "08.2f" if moment.end - moment.start >= CUT else "012.6f"  # moments of high-speed footage
-        video_name = f"{source.stem}-{checksum(source):08x}{'-stretched' if stretch else ''}"
-        path = folder / f"{video_name}-{moment.start:{digits}}-{moment.end:{digits}}.mp4"
+        version = f"{checksum(source):08x}{'-stretched' if stretch else ''}"
+        suffix = f"-{version}-{moment.start:{digits}}-{moment.end:{digits}}.mp4"
+        path = folder / name_with_suffix(source.stem, suffix, folder)
         if not path.exists():
             with open_video(source, reader=reader, stretch=stretch) as video:
                 first, times = _frames_within(np.append(video.timestamps, video.duration), moment.start, moment.end)

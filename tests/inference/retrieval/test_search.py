@@ -420,6 +420,12 @@ def test_videos_of_equal_name_and_size_get_separate_clips(namesakes, tmp_path):
     assert clips[0].read_bytes() == b"finished"
 
 
+def test_clips_of_videos_with_long_names(namesakes, tmp_path):
+    videos = [Path(moment.video).rename(tmp_path / f"{'é' * 120}{i}.mp4") for i, moment in enumerate(namesakes)]
+    clips = [*cut_out([Candidate(str(video), 0.0, 1.0) for video in videos], tmp_path / "cut")]
+    assert [*map(brightness_of, clips)] == pytest.approx([40, 200], abs=5)
+
+
 @pytest.mark.parametrize("has_dynamics", [True, False])
 def test_index_without_motion_names_the_cause(has_dynamics):
     index = replace(made_up(2), strength=torch.zeros(2), motion_axes=torch.eye(3 if has_dynamics else 1))
