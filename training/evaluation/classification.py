@@ -269,7 +269,10 @@ def _encode_files(encoder: FeatureExtractor, paths: Sequence[Path], pool: Thread
 
 def _cache_key(encoder: FeatureExtractor, paths: Sequence[Path]) -> str:
     """Hash the encoder's settings, except for the device, and each file's path, size and modification time."""
-    files = [(str(path), path.stat().st_size, path.stat().st_mtime_ns) for path in paths]
+    files = [
+        (str(path), status.st_size, status.st_mtime_ns)
+        for path, status in zip(paths, map(Path.stat, paths), strict=True)
+    ]
     settings = {key: value for key, value in without_identity(encoder.settings).items() if key != "device"}
     return hashlib.sha256(json.dumps([settings, files], sort_keys=True, default=str).encode()).hexdigest()[:32]
 
