@@ -12,6 +12,7 @@ from pathlib import Path
 import processes
 import pytest
 import torch
+from huggingface_hub import constants
 from locations import REAL_DATA
 from tiny_networks import make_deep_net, make_minimal_net, make_tiny_net
 
@@ -72,6 +73,12 @@ def real_data() -> Callable[[str], Path]:
 def sample_videos(real_data) -> Path:
     """Real videos of several codecs, some of them broken on purpose."""
     return real_data("videos")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _temporary_assets_cache(tmp_path_factory) -> None:
+    """Keep the tests' records out of the user's cache, where a later run would find them. Downloads are shared."""
+    os.environ["HF_ASSETS_CACHE"] = constants.HF_ASSETS_CACHE = str(tmp_path_factory.mktemp("assets"))
 
 
 @pytest.fixture(autouse=True)

@@ -16,8 +16,8 @@ pytestmark = pytest.mark.whole  # every test runs whole commands or processes
 
 
 def run(hub: Hub, home: Path, code: str, **environment: str) -> subprocess.CompletedProcess:
-    variables = {**QUIET, "HF_ENDPOINT": hub.url, "HF_HOME": str(home), **environment}
-    return run_python("-c", textwrap.dedent(code), env=variables, bare=True)
+    variables = {**QUIET, "HF_ENDPOINT": hub.url, "HF_HOME": str(home), "HF_ASSETS_CACHE": str(home / "assets")}
+    return run_python("-c", textwrap.dedent(code), env=variables | environment, bare=True)
 
 
 @pytest.fixture(scope="module")

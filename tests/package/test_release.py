@@ -33,6 +33,11 @@ def run(*command, cwd, check=True, **environment):
     return ran
 
 
+def machine(home):
+    """Return the variables of a machine that has caches of its own."""
+    return {"HF_HOME": str(home), "HF_ASSETS_CACHE": str(home / "assets")}
+
+
 def make(*arguments, clone, **options):
     return run("make", *arguments, f"PYTHON={sys.executable}", cwd=clone, **options)
 
@@ -170,7 +175,7 @@ def test_rehearsal(clone, hub, real_data, tmp_path):
     run(sys.executable, "-m", "build", "--no-isolation", cwd=clone)
     owner = {
         "HF_ENDPOINT": hub.url,
-        "HF_HOME": str(tmp_path / "owner"),
+        **machine(tmp_path / "owner"),
         "HF_TOKEN": hub.token,
         "PYTHONPATH": str(clone),
     }
@@ -189,7 +194,7 @@ def test_rehearsal(clone, hub, real_data, tmp_path):
 
     # The second file fails. The rerun is on a new machine, and trains only the two missing heads.
     hub.put(authors, dict([*files.items()][:1]))
-    assert make(*publish, clone=clone, check=False, **owner | {"HF_HOME": str(tmp_path / "failed")}).returncode != 0
+    assert make(*publish, clone=clone, check=False, **owner | machine(tmp_path / "failed")).returncode != 0
     shutil.rmtree(clone / "runs")
     hub.put(authors, files)
     make(*publish, clone=clone, **owner)
@@ -199,7 +204,7 @@ def test_rehearsal(clone, hub, real_data, tmp_path):
 
     # A later release, on a new machine, trains nothing and changes nothing
     commits = {name: len(repo.commits) for name, repo in hub.repos.items()}
-    assert "segmentation:" not in make(*publish, clone=clone, **owner | {"HF_HOME": str(tmp_path / "later")}).stdout
+    assert "segmentation:" not in make(*publish, clone=clone, **owner | machine(tmp_path / "later")).stdout
     assert {name: len(repo.commits) for name, repo in hub.repos.items()} == commits
 
     # A stranger has only the wheel and hubconf.py, and the authors' repository refuses
@@ -209,7 +214,7 @@ def test_rehearsal(clone, hub, real_data, tmp_path):
         wheel.extractall(tmp_path / "site")
     (tmp_path / "repository").mkdir()
     shutil.copy(clone / "hubconf.py", tmp_path / "repository")
-    stranger = {"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "stranger"), "PYTHONPATH": str(tmp_path / "site")}
+    stranger = {"HF_ENDPOINT": hub.url, **machine(tmp_path / "stranger"), "PYTHONPATH": str(tmp_path / "site")}
     command = ("env", "-u", "MIDWAY_HUB_ORGANISATION", sys.executable, "-c", OWNERS_LINE)
     file, *shapes = json.loads(run(*command, cwd=tmp_path, **stranger).stdout)
     assert file.startswith(str(tmp_path / "site"))

@@ -51,7 +51,7 @@ def forget_cached_receipts(folder):
 
 def forget_receipts(folder, videos=Path("videos")):
     """Make them look as releases without receipts left them, whose records had the times and samples of the inputs."""
-    forget_cached_receipts(folder)  # first, since the cache may have those of an earlier test at the same path
+    forget_cached_receipts(folder)
     for file in [*Path(folder).rglob("flow.json"), *Path(folder).rglob("classes.json")]:
         record = json.loads(file.read_bytes())
         store = ReceiptStore(file.parent, {}, file.name)

@@ -1,7 +1,7 @@
 """A stand-in for `hashlib.sha256` that gives the same digests, but computes each of them once per process.
 
-Every load of an encoder and every job hashes all weights, which takes half a second for DINOv2-small on a CPU without
-SHA instructions. This class recognises data that it has seen by a hash that is many times faster.
+Every load of an encoder and every job hashes all weights, which is slow on a CPU without SHA instructions. This class
+recognises data that it has seen by a hash that is many times faster.
 """
 
 import hashlib
