@@ -6,10 +6,10 @@ found. If two threads overlap, one restores the other's replacement for good. So
 
 import logging
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Any
 
-from huggingface_hub.utils import are_progress_bars_disabled, enable_progress_bars
 from transformers.utils import logging as hf_logging
 
 TRANSFORMERS_LOCK = threading.RLock()
@@ -35,13 +35,12 @@ def _errors_only(record: logging.LogRecord) -> bool:
 def without_bars() -> Iterator[None]:
     """Hold the lock, and keep transformers from drawing bars over what takes a moment; those of downloads stay."""
     with TRANSFORMERS_LOCK:
-        bars = hf_logging.is_progress_bar_enabled()
-        downloads = not are_progress_bars_disabled()
-        hf_logging.disable_progress_bar()
-        if downloads:  # which transformers has switched off as well
-            enable_progress_bars()
+        previous_hook = hf_logging.set_tqdm_hook(_hidden_bar)
         try:
             yield
         finally:
-            if bars:
-                hf_logging.enable_progress_bar()
+            hf_logging.set_tqdm_hook(previous_hook)
+
+
+def _hidden_bar(make_bar: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    return make_bar(*args, **kwargs | {"disable": True})
