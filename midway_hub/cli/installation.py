@@ -12,7 +12,7 @@ from midway_hub._utils.installation import versions_of
 
 PACKAGES = (
     *("midway-hub", "torch", "timm", "transformers", "huggingface-hub", "safetensors", "numpy", "pillow", "requests"),
-    *("av", "decord", "torchcodec", "torchvision", "lightning", "gradio"),
+    *("av", "decord", "torchcodec", "torchvision", "lightning-fabric", "gradio"),
 )
 LITTLE_DISK = 2.0  # GiB, about the size of the largest checkpoint
 HIDES_DAMAGE = "used only with --reader, because it does not report damaged frames"
@@ -55,7 +55,7 @@ def examine() -> dict[str, Any]:
             "writable": is_writable(folder),
             "free_gib": round(shutil.disk_usage(existing).free / 2**30, 1),
             "endpoint": constants.ENDPOINT,
-            "offline": bool(constants.HF_HUB_OFFLINE or os.environ.get("TRANSFORMERS_OFFLINE")),
+            "offline": constants.HF_HUB_OFFLINE,
         },
         "would_use": {
             "device": str(device),

@@ -206,8 +206,15 @@ def test_doctor_examines_this_installation():
     found = json.loads(cli("doctor", "--json").stdout)
     assert found["versions"]["midway-hub"] == __version__
     assert found["versions"]["torch"]
+    assert found["versions"]["lightning-fabric"]
     assert found["would_use"]["reader_for_the_sample_clip"] in found["readers"]
     assert found["cache"]["writable"] in (True, False)
+
+
+def test_doctor_is_online_if_offline_is_zero(monkeypatch):
+    monkeypatch.setenv("TRANSFORMERS_OFFLINE", "0")
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
+    assert json.loads(cli("doctor", "--json").stdout)["cache"]["offline"] is False
 
 
 @pytest.mark.whole
