@@ -18,7 +18,6 @@ from midway_hub.models.layers.windows import pad_to, round_up
 from midway_hub.models.running.devices import checked_device
 from midway_hub.registry import FLOW_BASELINES
 
-DIS_PRESETS = ("ultrafast", "fast", "medium")
 RAFT_SIZES = ("large", "small")
 RAFTS = tuple(f"raft_{size}" for size in RAFT_SIZES)
 RAFT_UPDATES = 12  # iterations by default, as in torchvision
@@ -77,20 +76,17 @@ def build_peer(
 
 
 class DIS:
-    """OpenCV's dense inverse search (Kroeger et al., 2016), on grey frames; `preset` is one of `DIS_PRESETS`."""
+    """OpenCV's dense inverse search (Kroeger et al., 2016), on grey frames and with the preset `medium`."""
 
-    def __init__(self, preset: str = "medium") -> None:
-        if preset not in DIS_PRESETS:
-            raise ValueError(f"the DIS preset must be one of {', '.join(DIS_PRESETS)}, got {preset!r}")
+    def __init__(self) -> None:
         self._cv2 = import_extra("cv2", "dis needs OpenCV")
         self.name = "dis"
         self.settings: dict[str, Any] = {
             "kind": "OpenCV DIS",
-            "preset": preset,
+            "preset": "medium",
             "version": self._cv2.__version__,
             "short_side": None,
         }
-        self._preset = getattr(self._cv2, f"DISOPTICAL_FLOW_PRESET_{preset.upper()}")
         self._thread = threading.local()
         search = self._search((0, 0))
         self._least_side = search.getPatchSize() << search.getFinestScale()
@@ -116,7 +112,7 @@ class DIS:
     def _search(self, size: tuple[int, ...]) -> Any:
         """Return OpenCV's estimator for this thread and size: it keeps buffers, and adapts its settings to the size."""
         if getattr(self._thread, "size", None) != size:
-            self._thread.search = self._cv2.DISOpticalFlow.create(self._preset)
+            self._thread.search = self._cv2.DISOpticalFlow.create(self._cv2.DISOPTICAL_FLOW_PRESET_MEDIUM)
             self._thread.size = size
         return self._thread.search
 

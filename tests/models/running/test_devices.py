@@ -13,7 +13,7 @@ from midway_hub import MidwayNetwork
 from midway_hub.models.layers.correlation import global_matching, unit
 from midway_hub.models.layers.pooling import adaptive_average_pool
 from midway_hub.models.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
-from midway_hub.models.running.flow_baselines import DIS, DIS_PRESETS, RAFT
+from midway_hub.models.running.flow_baselines import DIS, RAFT
 from midway_hub.models.running.precision import best_precision, explain_precision
 
 
@@ -92,17 +92,16 @@ def test_a_network_with_an_external_encoder_is_exported(external):
     torch.testing.assert_close(exported(images).last_hidden_state, external(images).last_hidden_state)
 
 
-@pytest.mark.parametrize("preset", DIS_PRESETS)
-def test_dis_takes_thin_frames_and_is_the_same_afterwards(preset):
+def test_dis_takes_thin_frames_and_is_the_same_afterwards():
     pytest.importorskip("cv2")
     noise = np.random.default_rng(0).integers(0, 256, (300, 302, 3), dtype=np.uint8)
 
     def flow(dis, height, width):
         return dis(*(np.ascontiguousarray(noise[:height, shift : shift + width]) for shift in (1, 0)))
 
-    dis = DIS(preset)
+    dis = DIS()
     for height, width in [(12, 300), (300, 12), (1, 300), (15, 80), (20, 300), (31, 200), (16, 16), (20, 40)]:
         found = flow(dis, height, width)
         assert found.shape == (2, height, width)
         assert np.isfinite(found).all()
-    np.testing.assert_array_equal(flow(dis, 128, 128), flow(DIS(preset), 128, 128))
+    np.testing.assert_array_equal(flow(dis, 128, 128), flow(DIS(), 128, 128))

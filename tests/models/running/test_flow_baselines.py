@@ -159,11 +159,6 @@ def test_dis_without_opencv_says_what_to_install(monkeypatch):
         DIS()
 
 
-def test_dis_of_an_unknown_preset_lists_those_there_are():
-    with pytest.raises(ValueError, match=r"ultrafast, fast, medium.*got 'slow'"):
-        DIS("slow")
-
-
 def test_raft_equals_torchvision_on_frames_that_need_no_padding():
     from torchvision.transforms.functional import to_tensor
 

@@ -9,7 +9,6 @@ from midway_hub.training.data.flow.mixtures import (
     FlowMixSettings,
     FlowPart,
     MixedFlow,
-    PartCount,
     build_flow_mix,
     check_flow_datasets,
 )
@@ -34,7 +33,6 @@ __all__ = [
     "MixedFlow",
     "PairFiles",
     "PairList",
-    "PartCount",
     "PhotographedFlow",
     "WorldFlow",
     "augment_flow",

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any
 
 import numpy as np
 from pydantic import AfterValidator, Field, field_validator
@@ -74,42 +74,19 @@ class FlowMixSettings(Settings):
         return root
 
 
-class PartCount(NamedTuple):
-    """The contribution of a dataset to a mixture: its number of pairs, and how often each is repeated."""
-
-    name: str
-    pairs: int
-    repeat: int
-
-    @property
-    def entries(self) -> int:
-        return self.pairs * self.repeat
-
-
 class MixedFlow:
     """A `FlowDataset` that concatenates several datasets, each repeated a number of times.
 
     Args:
         parts: Each dataset with its repeat count.
-
-    Attributes:
-        counts: The contribution of each part.
-
-    Raises:
-        ValueError: There are no parts, or a part contributes no entries.
     """
 
-    def __init__(self, parts: Sequence[tuple[FlowDataset, int]], *, name: str = "mixture") -> None:
-        self.name = name
+    name = "mixture"
+
+    def __init__(self, parts: Sequence[tuple[FlowDataset, int]]) -> None:
         self.parts = tuple(parts)
         self.sparse = any(dataset.sparse for dataset, _ in self.parts)  # each sample also has its own flag
-        self.counts = [PartCount(dataset.name, len(dataset), repeat) for dataset, repeat in self.parts]
-        for part in self.counts or [PartCount("a mixture without parts", 0, 1)]:
-            if part.entries < 1:
-                raise ValueError(
-                    f"{part.name} has {part.pairs} pairs repeated {part.repeat} times; both must be at least 1"
-                )
-        self._ends = np.cumsum([part.entries for part in self.counts])
+        self._ends = np.cumsum([len(dataset) * repeat for dataset, repeat in self.parts])
 
     def __len__(self) -> int:
         return int(self._ends[-1])

@@ -44,11 +44,11 @@ def test_paper_mixture_has_793052_entries():
 
 def test_paper_mixture_repeat_counts(roots):
     mix = build_flow_mix(FlowMixSettings(roots=roots))
-    pairs = {count.name: count.pairs for count in mix.counts}
+    pairs = {dataset.name: len(dataset) for dataset, _ in mix.parts}
     assert pairs["sintel/subtrain/clean"] == 2
     assert pairs["things/train/final"] == 10
     assert pairs["tartanair/train"] == 4
-    assert len(mix) == sum(count.entries for count in mix.counts) == 40 * 2 * 2 + 4 * 10 * 2 + 4 * 3 + 4
+    assert len(mix) == 40 * 2 * 2 + 4 * 10 * 2 + 4 * 3 + 4
     visits = Counter((dataset.name, number) for dataset, number in map(mix.locate, range(len(mix))))
     assert visits == {(part.name, i): part.repeat for part in PAPER_MIX for i in range(pairs[part.name])}
 
@@ -73,7 +73,8 @@ def test_training_does_not_read_occlusions(roots):
 
 def test_part_with_own_root_and_options(roots):
     part = FlowPart(name="things/train/clean", root=roots["things"], options={"directions": ["into_past"]})
-    assert build_flow_mix(FlowMixSettings(parts=[part])).counts == [("things/train/clean", 5, 1)]
+    ((dataset, repeat),) = build_flow_mix(FlowMixSettings(parts=[part])).parts
+    assert (dataset.name, len(dataset), repeat) == ("things/train/clean", 5, 1)
 
 
 def test_mixture_is_sparse_if_any_part_is(roots, tmp_path):
@@ -100,11 +101,6 @@ def test_settings_reject_unknown_names():
 def test_settings_reject_empty_mixtures(changes):
     with pytest.raises(ValidationError):
         FlowMixSettings(**changes)
-
-
-def test_mixture_without_parts_is_rejected():
-    with pytest.raises(ValueError, match="without parts has 0 pairs"):
-        MixedFlow([])
 
 
 def test_fingerprint_depends_on_repeat(roots):
