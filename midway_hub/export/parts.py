@@ -38,10 +38,8 @@ class PartOfNetwork(nn.Module):
         super().__init__()
         if part not in PARTS:
             raise ValueError(f"part must be one of {', '.join(PARTS)}, got {part!r}")
-        if part == "flow":
-            net.require_head("flow")
-        if part == "segmentation":
-            net.require_head("segmentation")
+        if part in ("flow", "segmentation"):
+            net.require_head(part)
         if part == "motion" and not net.config.dynamics:
             raise ValueError("this checkpoint is an encoder without dynamics, so the motion part cannot be exported")
         self.net = net

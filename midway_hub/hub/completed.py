@@ -40,7 +40,6 @@ def completed_repository(name: str) -> str:
 def install_completed(name: str, checkpoint: Path) -> Path:
     """Copy a completed checkpoint into the cache, in place of an earlier one, and return its folder."""
     folder = completed_folder(name)
-    folder.parent.mkdir(parents=True, exist_ok=True)
     with whole_folder(folder) as partial:
         shutil.copytree(checkpoint, partial, dirs_exist_ok=True)
     return folder

@@ -33,11 +33,7 @@ class RandomState:
     @classmethod
     def capture(cls, device: torch.device = _CPU) -> RandomState:
         """Return the current states, without synchronizing with the device."""
-        device_state = None
-        if device.type == "cuda":
-            device_state = torch.cuda.get_rng_state(device)
-        elif device.type == "mps":
-            device_state = torch.mps.get_rng_state()
+        device_state = None if device.type == "cpu" else torch.get_device_module(device).get_rng_state(device)
         return cls(
             python=random.getstate(),
             numpy=np.random.get_state(legacy=True),
@@ -50,10 +46,8 @@ class RandomState:
         random.setstate(self.python)
         np.random.set_state(self.numpy)
         torch.set_rng_state(self.torch)
-        if self.device is not None and device.type == "cuda":
-            torch.cuda.set_rng_state(self.device, device)
-        elif self.device is not None and device.type == "mps":
-            torch.mps.set_rng_state(self.device)
+        if self.device is not None and device.type != "cpu":
+            torch.get_device_module(device).set_rng_state(self.device, device)
 
     def tensors(self) -> dict[str, Tensor]:
         """Encode the states as tensors, for safetensors. NaN means that Python has no cached Gaussian sample."""

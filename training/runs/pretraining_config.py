@@ -18,7 +18,7 @@ from midway_hub.training.data.views.draw import ViewSettings
 from midway_hub.training.engine.protocol import Derived, Plan, RunLength, share_of_step
 from midway_hub.training.evaluation.probes.scenes import ProbeSettings
 from midway_hub.training.methods import Method, MethodSettings, method_class
-from midway_hub.training.methods.base import all_methods, find_method
+from midway_hub.training.methods.base import find_method
 from midway_hub.training.migrations import upgrade_recipe
 from midway_hub.training.recipes.configuration import Configuration, load_configuration, validate
 from midway_hub.training.tasks.base import MANAGED_MODEL_KEYS, ContinuedSettings
@@ -127,10 +127,7 @@ class RunConfig(Configuration):
     def _parse_method(cls, value: Any) -> Any:
         if not isinstance(value, Mapping):
             return value
-        name = value.get("name")
-        if find_method(name) is None:
-            raise ValueError(f"unknown method.name {name!r}; choose from: {', '.join(sorted(all_methods()))}")
-        return method_class(name).settings.model_validate(value)
+        return method_class(value.get("name")).settings.model_validate(value)
 
     @field_validator("model")
     @classmethod

@@ -55,7 +55,7 @@ def is_video_folder(source: Any) -> bool:
     if not isinstance(source, str | os.PathLike):
         return False
     folder = Path(source).expanduser()
-    if not os.path.isdir(folder):  # noqa: PTH112  # is_dir raises for a long URL
+    if not folder.is_dir():
         return False
     images = files_in(folder)
     return len({*files_in(folder, VIDEO_SUFFIXES)} - {*images}) >= len(images)

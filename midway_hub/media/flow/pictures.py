@@ -31,8 +31,9 @@ def flow_picture(flow: np.ndarray, *, valid: np.ndarray | None = None, largest: 
     which longer flow gets too; default: the longest there is.
     """
     field = FlowField.of(flow, valid)
-    largest = longest_flow(field) if largest is None else _positive("largest", largest)
-    strength = (np.minimum(lengths(field), largest) / largest).astype(np.float32)
+    lengths = vector_lengths(field.flow)
+    largest = (float(lengths.max()) or 1.0) if largest is None else _positive("largest", largest)
+    strength = (np.minimum(lengths, largest) / largest).astype(np.float32)
     hue = ((np.arctan2(-field.flow[..., 1], -field.flow[..., 0]) / np.pi + 1) * (HUES / 2) + 0.5).astype(np.intp)
     channels = (np.where(field.valid, 255 - strength * ink.take(hue), UNKNOWN_GREY) for ink in _INKS)
     return Image.merge("RGB", [Image.fromarray(channel.astype(np.uint8)) for channel in channels])
@@ -90,7 +91,7 @@ def draw_arrows(
     line = max(1.0, step / 16)
     drawn = image.convert("RGB")
     # No arrow is longer than the picture is wide and high together: Pillow cannot draw to far away.
-    shown = field.flow * np.minimum(magnify, (width + height) / np.maximum(lengths(field), 1e-12))[..., None]
+    shown = field.flow * np.minimum(magnify, (width + height) / vector_lengths(field.flow).clip(1e-12))[..., None]
     arrows = [
         ((x, y), (x + float(shown[y, x, 0]), y + float(shown[y, x, 1])))
         for y in range(step // 2, height, step)
@@ -110,16 +111,6 @@ def error_picture(error: np.ndarray, *, valid: np.ndarray | None = None, largest
     field = FlowField.of(np.stack([error, np.zeros_like(error)], axis=-1), valid)
     colours = heat_colours(field.flow[..., 0], top=_positive("largest", largest))
     return Image.fromarray(np.where(field.valid[..., None], colours, np.uint8(UNKNOWN_GREY)))
-
-
-def longest_flow(field: FlowField) -> float:
-    """Return the length of the longest known vector in pixels, or 1 where nothing moves."""
-    return float(lengths(field).max()) or 1.0
-
-
-def lengths(field: FlowField) -> np.ndarray:
-    """Return the length of every vector in pixels, (H, W) float64; 0 where it is not known."""
-    return vector_lengths(field.flow)
 
 
 def vector_lengths(flow: np.ndarray) -> np.ndarray:

@@ -165,12 +165,10 @@ def available_readers() -> dict[str, str]:
 def _import_error(reader: type[FrameReader]) -> str | None:
     try:
         module = importlib.import_module(reader.package)
-    except ModuleNotFoundError as error:
-        if error.name == reader.package:
-            return f"not installed (pip install {reader.package})"
-        return f"cannot be imported: {error}"
     except Exception as error:  # a shared library that does not load fails in the package's own way
-        return f"cannot be imported: {str(error).strip().splitlines()[0]}"
+        if isinstance(error, ModuleNotFoundError) and error.name == reader.package:
+            return f"not installed (pip install {reader.package})"
+        return "cannot be imported: " + str(error).strip().partition("\n")[0]
     if getattr(module, "ffmpeg_major_version", True) is None:  # torchcodec, which then reads only images
         return "cannot load FFmpeg's shared libraries (install FFmpeg)"
     return None

@@ -24,12 +24,6 @@ class ImageReader(FrameReader):
     """Reads images with Pillow, exactly as `load_frame` does."""
 
     name = "pillow"
-    package = "PIL"
-    reports_damage = True
-
-    @staticmethod
-    def refusal(index: VideoIndex) -> str | None:
-        return None if index.format in (STILL, IMAGES) else "it reads images only"
 
     @abstractmethod
     def _pixels(self, number: int) -> np.ndarray:

@@ -300,10 +300,6 @@ class PyAVReader(FrameReader):
             self._to_pixels = RGBConverter(index, "rgb48le" if index.bits == 16 else "rgb24", num_threads)
             self._to_stretch = RGBConverter(index, "rgb48le", num_threads) if index.is_deep else self._to_pixels
 
-    @staticmethod
-    def refusal(index: VideoIndex) -> str | None:
-        return None
-
     def _read(self, indices: Sequence[int]) -> Iterator[np.ndarray]:
         return map(self._to_pixels, self._frames(indices))
 

@@ -1,7 +1,6 @@
 """What every frame reader promises, and the rules that all of them share."""
 
 import ctypes
-import functools
 import math
 import operator
 import os
@@ -36,16 +35,14 @@ _open_readers: weakref.WeakSet[FrameReader] = weakref.WeakSet()
 _whole_ranges: dict[tuple, Range] = {}  # by clip, which results and data loaders open again and again
 
 
-@functools.cache
-def _never_free_in_forked_children() -> None:
+def _keep_open_readers() -> None:
     """Keep inherited readers in forked children: freeing one would wait for ever for threads that are not there."""
+    for reader in _open_readers:
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(reader))
 
-    def keep() -> None:
-        for reader in _open_readers:
-            ctypes.pythonapi.Py_IncRef(ctypes.py_object(reader))
 
-    if hasattr(os, "register_at_fork"):
-        os.register_at_fork(after_in_child=keep)
+if hasattr(os, "register_at_fork"):  # not on Windows
+    os.register_at_fork(after_in_child=_keep_open_readers)
 
 
 class FrameReader(ABC):
@@ -94,13 +91,12 @@ class FrameReader(ABC):
         self._pid: int | None = os.getpid()
         self._decoding, self._busy = threading.RLock(), False
         self._iterated: Sequence[int] | None = None  # all frames of an iteration, while it reads a batch of them
-        _never_free_in_forked_children()
         _open_readers.add(self)
 
     @staticmethod
-    @abstractmethod
     def refusal(index: VideoIndex) -> str | None:
         """Return the reason why this reader would misread a file, or None."""
+        return None
 
     @abstractmethod
     def _read(self, indices: Sequence[int]) -> Iterable[np.ndarray]:
