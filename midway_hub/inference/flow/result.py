@@ -13,7 +13,7 @@ from midway_hub.inference.flow.drawing import FlowStyle, common_scale
 from midway_hub.inference.flow.writer import backward_files, write_flow_files, write_flow_pair, write_flow_video
 from midway_hub.media.clip import Clip
 from midway_hub.media.flow import FLOW_SUFFIXES
-from midway_hub.media.outputs import PICTURE_SUFFIXES
+from midway_hub.media.outputs import PICTURE_SUFFIXES, check_places
 
 
 @dataclass(frozen=True, eq=False, repr=False, kw_only=True)
@@ -73,6 +73,8 @@ class FlowResult(Result):
         elif suffix:
             write_flow_pair([self], self._source.files, out, look, bidirectional=bidirectional)
         else:
-            files = self._files(out, ".flo", digits=5, companions=["_backward"] * bidirectional)
+            files = self._files(out, ".flo", digits=5, companions=["_backward"] if bidirectional else [])
+            if bidirectional:  # an occlusion mask is an image, as the inputs may be
+                check_places(self._source.files, [path for file in files for path in backward_files(file)])
             for pair, file in zip(self, files, strict=True):
                 write_flow_files(pair, {file: True}, backward_files(file), look=look, largest=0)

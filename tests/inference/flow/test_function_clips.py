@@ -354,3 +354,16 @@ def test_the_default_is_that_of_a_processor_of_that_size(lost):
         flow = lost.flow(*inputs["pixel_values"].split(1)).flow.expand(2, -1, -1, -1)
     expected = processor.undo_flow(flow, inputs.geometry)[0].movedim(0, -1).numpy()
     np.testing.assert_allclose(mh.flow(*pair, model=lost).flow, expected, atol=1e-3)
+
+
+@pytest.mark.parametrize("pairs", [slice(None), 0])
+def test_occlusion_mask_never_replaces_an_input(net, tmp_path, pairs):
+    images = [tmp_path / name for name in ("a.png", "a_occluded.png", "b.png")]
+    for number, image in enumerate(images):
+        Image.fromarray(numbered_frame(number)).save(image)
+    before = {image: image.read_bytes() for image in images}
+
+    result = mh.flow(images, model=net, bidirectional=True, size=32, progress=False)
+    with pytest.raises(ValueError, match=r"a_occluded\.png"):
+        result[pairs].save(f"{tmp_path}/")
+    assert {file: file.read_bytes() for file in tmp_path.iterdir()} == before
