@@ -2,11 +2,12 @@
 
 import logging
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from midway_hub.media.clip import Clip, FrameOrigin, Pixels, Reading, VideoClip
+from midway_hub.media.clip import DECODED_TOGETHER, Clip, Frame, FrameOrigin, Pixels, Reading, VideoClip
 from midway_hub.media.finding import VIDEO_SUFFIXES, files_in
 from midway_hub.media.sources import CLIPS, find_clips
 from midway_hub.media.video import VideoError
@@ -27,7 +28,7 @@ class JoinedClips(Clip):
     """The frames of several clips, one clip after another. Their origins stay the same."""
 
     def __init__(self, clips: Sequence[Clip]) -> None:
-        self._frames = [(clip, number) for clip in clips for number in clip.numbers]
+        self._frames = [(clip, position) for clip in clips for position in range(len(clip.numbers))]
         self.numbers = range(len(self._frames))
         self.every = 1
         self.fps = clips[0].fps
@@ -35,30 +36,42 @@ class JoinedClips(Clip):
         self.files = tuple(file for clip in clips for file in clip.files)
 
     def read(self, numbers: Sequence[int]) -> list[Pixels]:
-        frames = (self._frames[number] for number in numbers)
-        return [clip.read([own_number])[0] for clip, own_number in frames]
+        return [pixels for part in self._parts(numbers) for pixels in part.read(part.numbers)]
+
+    def iterate(self, batch: int = DECODED_TOGETHER) -> Iterator[Frame]:
+        frames = (frame for part in self._parts(self.numbers) for frame in part.iterate(batch))
+        return (self._frame(number, frame.pixels) for number, frame in zip(self.numbers, frames, strict=True))
+
+    def _parts(self, numbers: Sequence[int]) -> Iterator[Clip]:
+        """Group some frames by their clips, so that each video is opened only once for them."""
+        for clip, frames in groupby((self._frames[number] for number in numbers), key=lambda frame: frame[0]):
+            yield clip.at(position for _, position in frames)
 
     def origin(self, number: int) -> FrameOrigin:
-        clip, own_number = self._frames[number]
-        return clip.origin(own_number)
+        clip, position = self._frames[number]
+        return clip.origin(clip.numbers[position])
 
     def stem(self, number: int) -> str | None:
-        clip, own_number = self._frames[number]
-        return clip.stem(own_number)
+        clip, position = self._frames[number]
+        return clip.stem(clip.numbers[position])
 
     def time(self, number: int) -> float:
         return number / self.fps
 
 
 def is_video_folder(source: Any) -> bool:
-    """Return whether a source is a folder of videos. Its images may be their thumbnails, unless they are more."""
+    """Return whether a source is a folder that has at least as many videos as images, which may be their thumbnails.
+
+    A folder with neither also counts, because its videos may be in subfolders.
+    """
     if not isinstance(source, str | os.PathLike):
         return False
     folder = Path(source).expanduser()
     if not folder.is_dir():
         return False
-    images = files_in(folder)
-    return len({*files_in(folder, VIDEO_SUFFIXES)} - {*images}) >= len(images)
+    images = set(files_in(folder))
+    videos = set(files_in(folder, VIDEO_SUFFIXES)) - images
+    return len(videos) >= len(images)
 
 
 def open_videos(folder: str | os.PathLike[str], reading: Reading) -> list[Clip]:

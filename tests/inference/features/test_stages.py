@@ -10,7 +10,9 @@ from PIL import Image
 from tiny_networks import make_minimal_net
 
 import midway_hub as mh
-from midway_hub.media.video import VideoError
+from midway_hub.inference.features.video_folders import JoinedClips, open_videos
+from midway_hub.media.clip import Reading
+from midway_hub.media.video import VideoError, open_video
 
 SMALL = {"size": 32, "progress": False}
 
@@ -126,6 +128,18 @@ def test_folder_pairs_frames_within_each_video(net, videos, tmp_path):
     assert_close(result[11].latents, singles[1].latents[0])
     np.testing.assert_array_equal(result[12].frame, singles[1][1].frame)
     assert len(list(result.save(tmp_path / "rows").iterdir())) == 15 + 13
+
+
+def test_joined_videos_are_opened_once(videos, monkeypatch):
+    opened = []
+    monkeypatch.setattr("midway_hub.media.clip.open_video", lambda path, **_: opened.append(path) or open_video(path))
+    clip = JoinedClips(open_videos(videos, Reading(every=2))).part(slice(1, None))
+    expected = np.concatenate([decode(videos / "a.mp4")[2::2], decode(videos / "more/a.mp4")[::2]])
+
+    for read in (lambda: [frame.pixels for frame in clip], lambda: clip.read(clip.numbers)):
+        opened.clear()
+        np.testing.assert_array_equal(read(), expected)
+        assert opened == [videos / "a.mp4", videos / "more/a.mp4"]
 
 
 def test_folder_names_a_broken_video(net, tmp_path, caplog):
