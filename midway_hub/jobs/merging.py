@@ -39,6 +39,8 @@ def merge_outputs(
 ) -> Path | None:
     """Bring a table up to date, unless other processes still have work to do.
 
+    If the job overwrites its outputs, the earlier output of a source that has failed is deleted.
+
     Args:
         table: A .safetensors or .parquet file.
         job: The job that writes the files.
@@ -55,37 +57,47 @@ def merge_outputs(
     """
     if not job.folder.exists():  # a single process removes it if all sources fail
         return None
+    if job.overwrite:  # the table must not keep the rows that were to be replaced
+        for failure in result.failed:
+            job.output_of(failure.source).unlink(missing_ok=True)
     _mark_failures(job, result)
+
+    # Look again after writing, in case another process has added or replaced a file in the meantime.
     awaited = {source.name for source in job.sources}
     outputs = {source.name: job.output_of(source) for source in sources}
     finished = {written.source.name for written in (*result.done, *result.skipped)}
-
-    # Look again after writing, in case another process has added or replaced a file in the meantime.
-    written = None
+    written_state = None
     while stamps := _stamps(outputs, awaited, job.folder):
+        # Wait for the processes whose sources have neither finished nor failed
         finished |= {each.name for each in sources if each.name not in finished and job.has_finished(each)}
         stamps = {name: stamp for name, stamp in stamps.items() if name in finished}
-        if not stamps or not _markers(job.folder).issuperset(map(_marker, awaited - finished)):
+        others_have_failed = _markers(job.folder).issuperset(map(_marker, awaited - finished))
+        if not stamps or not others_have_failed:
             return None
 
-        state = json.dumps(hashlib.sha256(json.dumps([label, job.request, stamps]).encode()).hexdigest())
-        if state == written or _is_up_to_date(table, job, state):
-            if stale := [
-                str(source) for source in sources if source.name not in awaited and source.name not in finished
-            ]:
+        state = _hash_state(label, job.request, stamps)
+        if state == written_state or _accept_table(table, job, state):
+            included = awaited | finished
+            if stale := [str(source) for source in sources if source.name not in included]:
                 logger.warning(
                     "%s lacks %s, whose results are missing or outdated; pass them again", table, some_of(stale)
                 )
             return table
 
+        # Write the table, and keep a backup of one that somebody has changed
         with job.backup() as backup, whole_file(table) as partial:
             write(partial, {name: outputs[name] for name in stamps}, {STATE: state, INPUT_CHECKSUM: state})
             fill_checksum(partial, table.suffix)
             if table.exists() and verify_checksum(table) != "intact":
                 backup.move(table)
         _remember(table, job, state)
-        written = state
+        written_state = state
     return None
+
+
+def _hash_state(*inputs: object) -> str:
+    """Hash what a table is made from. The result is a JSON string, as all values of a table's metadata are."""
+    return json.dumps(hashlib.sha256(json.dumps(inputs).encode()).hexdigest())
 
 
 def _remember(table: Path, job: ArrayJob, state: str) -> None:
@@ -94,8 +106,12 @@ def _remember(table: Path, job: ArrayJob, state: str) -> None:
     job.receipts.fold()
 
 
-def _is_up_to_date(table: Path, job: ArrayJob, state: str) -> bool:
-    """Return whether a table can stay. An edited one does while its rows are current; see `merge_outputs`."""
+def _accept_table(table: Path, job: ArrayJob, state: str) -> bool:
+    """Keep a table if its rows are current, record that unless it is edited, and return whether it was kept.
+
+    Raises:
+        OutputExistsError: It is out of date, but somebody has edited it.
+    """
     if not job.overwrite and Receipt(job.receipts, "table", InputFiles(()), state).is_finished():
         return True
     condition, metadata = inspect_arrays(table)
@@ -122,16 +138,14 @@ def _markers(folder: Path) -> set[str]:
 def _mark_failures(job: ArrayJob, result: JobResult) -> None:
     """Tell the other processes not to wait for the sources that failed."""
     folder = job.folder
-    if markers := _markers(folder):
-        for marker in markers.intersection(_marker(written.source.name) for written in (*result.done, *result.skipped)):
-            (folder / FAILED / marker).unlink(missing_ok=True)
+    succeeded = {_marker(written.source.name) for written in (*result.done, *result.skipped)}
+    for marker in _markers(folder) & succeeded:
+        (folder / FAILED / marker).unlink(missing_ok=True)
 
     for failure in result.failed:
         (folder / FAILED).mkdir(exist_ok=True)
         reason = without_folders(f"{failure.source}: {failure.reason}")
         write_text(folder / FAILED / _marker(failure.source.name), f"{reason}\n")
-        if job.overwrite:
-            job.output_of(failure.source).unlink(missing_ok=True)  # one that was to be replaced
 
 
 def _stamps(outputs: Mapping[str, Path], awaited: Collection[str], folder: Path) -> dict[str, tuple[int, int]]:
