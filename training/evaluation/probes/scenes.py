@@ -175,17 +175,18 @@ def measure_scenes(
         metrics["rank/patches"] = effective_rank(patches[:: len(patches) // MAX_RANK_PATCHES + 1])
 
     if settings.dense:
-        labels = pairs.labels
+        features, labels = source, pairs.labels
         if images is not None:
             frames, labels = images
-            source = torch.cat([network.encode(each.to(network.device)).last for each in frames.split(len(batches[0]))])
-        metrics |= _classify_patches(source, patch_labels(labels, patch_size), settings.neighbors)
+            image_batches = frames.split(len(batches[0]))
+            features = torch.cat([network.encode(batch.to(network.device)).last for batch in image_batches])
+        metrics |= _classify_patches(features, patch_labels(labels, patch_size), settings.neighbors)
     return metrics
 
 
 def _run_network(network: Any, pairs: HeldOutPairs, rows: Tensor, *, predicts: bool) -> dict[str, Tensor]:
     """Return the `features` (B, 2, D, h, w) and `cls` (2B, D) of some pairs, and the errors of `PREDICTIONS`."""
-    # The controls of a pair use the pair before it, so that one is encoded too
+    # The controls of a pair use the pair before it, so that one is encoded too; the first pair uses the last
     extended = torch.cat([rows[:1] - 1, rows]) if predicts else rows
     frames = torch.stack([pairs.source[extended], pairs.target[extended]], dim=1).flatten(0, 1).to(network.device)
     if predicts:
@@ -326,7 +327,8 @@ def read_labelled_folder(
 
     Raises:
         FileNotFoundError: One of the folders does not exist.
-        ValueError: Fewer than two images have a label map, or one does not have the size of its image.
+        ValueError: Fewer than two images have a label map, or one does not have the size of its image, or the first
+            or the second half of them is unlabelled.
     """
     for folder in (images, labels):
         if not folder.is_dir():
@@ -346,6 +348,11 @@ def read_labelled_folder(
         )
 
     frames, label_maps = (torch.from_numpy(np.stack(arrays)) for arrays in zip(*samples, strict=True))
+    if any((half == IGNORE).all() for half in label_maps.tensor_split([len(label_maps) // 2])):
+        raise ValueError(
+            f"half of the label maps in {labels} have no labelled pixel in their central square; the probe trains on "
+            "the first half, in the order of their names, and is tested on the second"
+        )
     return normalise(frames.permute(0, 3, 1, 2), normalisation), label_maps.long()
 
 

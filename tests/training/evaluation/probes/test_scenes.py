@@ -1,6 +1,7 @@
 """Tests of the probes that run during pretraining."""
 
 import math
+import re
 from types import SimpleNamespace
 
 import numpy as np
@@ -289,6 +290,14 @@ def test_images_are_paired_with_label_maps(tmp_path):
 def test_invalid_label_maps_raise(tmp_path, options, message):
     with pytest.raises(ValueError, match=message):
         read_labelled_folder(*labelled_folder(tmp_path, **options))
+
+
+@pytest.mark.parametrize("index", [0, 1])
+def test_unlabelled_half_raises(tmp_path, index):
+    images, labels = labelled_folder(tmp_path)
+    Image.new("L", (80, 48), 255).save(labels / f"city/{index}.png")
+    with pytest.raises(ValueError, match=re.escape(str(labels))):
+        read_labelled_folder(images, labels)
 
 
 def test_missing_folders_or_labels_raise(tmp_path):
