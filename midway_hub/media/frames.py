@@ -20,7 +20,7 @@ from midway_hub.media.arrays import (
 from midway_hub.media.picture_files import opened_picture, upright_pixels
 from midway_hub.media.video.depth import StreamScale, default_range
 
-ACCEPTED = "a path, an http(s) URL, a PIL image, a numpy array (H, W, 3), a torch tensor (3, H, W), or lists of them"
+ACCEPTED = "one image: a path, an http(s) URL, a PIL image, a numpy array (H, W, 3) or a torch tensor (3, H, W)"
 
 
 def load_frame(source: Any, *, name: str = "frame") -> Tensor:

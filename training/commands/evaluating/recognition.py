@@ -123,7 +123,7 @@ def classification(
         float,
         typer.Option("--test-fraction", help="Fraction of each class to test on, if there is no val/."),
     ] = 0.2,
-    batch: Annotated[int, typer.Option(help="Batch size.")] = 16,
+    batch: Annotated[int, typer.Option(help="Batch size.", min=1)] = 16,
     out: Annotated[
         Path | None,
         typer.Option(
