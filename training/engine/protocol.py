@@ -208,6 +208,10 @@ class RunLength:
         return step // round(self.steps_per_epoch * self.epoch_stride) * self.epoch_stride
 
 
+DATA_SIZE = "in the data"
+"""Ends the name of the `Derived` number of training samples. Runs store it in derived.json, so it must not change."""
+
+
 @dataclass(frozen=True)
 class Derived:
     """A value derived from the configuration, with an explanation for the user."""
@@ -224,6 +228,8 @@ class Plan:
     Attributes:
         run_length: Steps, epochs and batch size.
         lr_batch_size: Pairs per step that the learning rate is scaled by.
+        peak_lr: The learning rate at the end of the warm-up.
+        warmup_steps: The length of the warm-up.
         visits_per_micro_batch: Videos (or synthetic scenes) opened for one micro-batch of one process.
         derived: These and other derived values, with explanations.
         replayed_visits: Visits per step that replay earlier training data.
@@ -231,6 +237,8 @@ class Plan:
 
     run_length: RunLength
     lr_batch_size: int
+    peak_lr: float
+    warmup_steps: int
     visits_per_micro_batch: int
     derived: tuple[Derived, ...]
     replayed_visits: int = 0

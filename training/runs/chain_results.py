@@ -1,7 +1,7 @@
 """The table of a chain: its stages' scores, and how their training and data differ from the paper's."""
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, cast
@@ -10,6 +10,7 @@ from midway_hub._utils.files.changes import differences
 from midway_hub._utils.files.shared_paths import without_folders
 from midway_hub._utils.messages import some_of
 from midway_hub.training.configuration.text import dump_inline_yaml
+from midway_hub.training.engine.protocol import DATA_SIZE
 from midway_hub.training.engine.settings import MAY_CHANGE
 from midway_hub.training.migrations import EarlierRun
 from midway_hub.training.report.record import read_run
@@ -52,7 +53,7 @@ class ChainResults:
         }
 
     def check(self) -> None:
-        """Check the datasets that the stages will be scored on, and exclude those with files that are learned."""
+        """Check the datasets that the stages will be scored on, and exclude those that contain training files."""
         for name, evaluations in self.evaluations.items():
             for evaluation in evaluations:
                 evaluation.check()
@@ -62,7 +63,11 @@ class ChainResults:
                 logger.warning(
                     "stage %s is not scored on %s, since it learns from %d of these files, such as %s; for a dataset "
                     "`folder`, set %s.evaluation.root to other files",
-                    *(name, evaluation.dataset, len(files), min(files), name),
+                    name,
+                    evaluation.dataset,
+                    len(files),
+                    min(files),
+                    name,
                 )
 
     def _learned_files(self, stage: Stage) -> Iterator[Path]:
@@ -133,7 +138,7 @@ class ChainResults:
 
 def data_differences(stage: Stage, derived: Mapping[str, Any]) -> list[str]:
     """Say so if a stage has another number of training samples than the paper, given its plan's values by name."""
-    count = next((value for name, value in derived.items() if name.endswith(" in the data")), None)
+    count = next((value for name, value in derived.items() if name.endswith(DATA_SIZE)), None)
     if stage.samples is None or count is None or MIN_DATA_SHARE * stage.samples <= count <= stage.samples:
         return []
     return [f"the training data of stage {stage.name} have {count:,} samples in place of {stage.samples:,}"]
@@ -160,5 +165,12 @@ def _changed_settings(stage: Stage, folder: TrainingStage) -> list[str]:
     return [
         f"{key}={without_folders(dump_inline_yaml(value))}"
         for key, (_, value) in differences(recipe.to_dict(), run.values()).items()
-        if key == "evaluation.keep_best" or not f"{key}.".startswith(tuple(f"{name}." for name in neutral))
+        if _affects_weights(key, neutral)
     ]
+
+
+def _affects_weights(key: str, neutral: Sequence[str]) -> bool:
+    """Return whether a setting can change a stage's weights, given the keys and sections that do not."""
+    if key == "evaluation.keep_best":  # its section is neutral, but it chooses the weights that are exported
+        return True
+    return not any(key == name or key.startswith(f"{name}.") for name in neutral)

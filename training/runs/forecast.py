@@ -95,8 +95,8 @@ def plan_without_data(config: Configuration, *, gpus: bool) -> Plan:
         return make_plan(config, items=1, world_size=world_size)
     if isinstance(config, FlowConfig | SegmentationConfig):
         return make_task_plan(config, items=1, world_size=world_size)
-    batch_size = config.data.batch_size  # type: ignore[attr-defined]
-    return plan_batches(config, batch_size, examples_per_epoch=1, world_size=world_size)
+    batch_size, optimization = config.data.batch_size, config.task.optimization  # type: ignore[attr-defined]
+    return plan_batches(config, batch_size, optimization, examples_per_epoch=1, world_size=world_size)
 
 
 def _devices_and_nodes(config: Configuration, *, gpus: bool) -> tuple[int, int]:

@@ -15,10 +15,10 @@ from midway_hub.training.data.loader import ReplaySettings
 from midway_hub.training.data.needs import Needs, Views
 from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.views.draw import ViewSettings
-from midway_hub.training.engine.protocol import Derived, Plan, RunLength, share_of_step
+from midway_hub.training.engine.protocol import DATA_SIZE, Derived, Plan, RunLength, share_of_step
 from midway_hub.training.evaluation.probes.scenes import ProbeSettings
 from midway_hub.training.methods import Method, MethodSettings, method_class
-from midway_hub.training.methods.base import find_method
+from midway_hub.training.methods.base import all_methods, find_method
 from midway_hub.training.migrations import upgrade_recipe
 from midway_hub.training.recipes.configuration import Configuration, load_configuration, validate
 from midway_hub.training.tasks.base import MANAGED_MODEL_KEYS, ContinuedSettings
@@ -127,7 +127,10 @@ class RunConfig(Configuration):
     def _parse_method(cls, value: Any) -> Any:
         if not isinstance(value, Mapping):
             return value
-        return method_class(value.get("name")).settings.model_validate(value)
+        name = value.get("name")
+        if find_method(name) is None:
+            raise ValueError(f"unknown method.name {name!r}; choose from: {', '.join(sorted(all_methods()))}")
+        return method_class(name).settings.model_validate(value)
 
     @field_validator("model")
     @classmethod
@@ -241,9 +244,12 @@ def make_plan(config: RunConfig, *, items: int, world_size: int) -> Plan:
         epoch_stride=data.pairs_per_visit if compat.epochs_advance_by_repeats else 1,
     )
 
+    lr_batch_size = data.visits_per_step * RELEASED_REPEATS if compat.lr_counts_repeats else batch_size
     plan = Plan(
         run_length=run_length,
-        lr_batch_size=data.visits_per_step * RELEASED_REPEATS if compat.lr_counts_repeats else batch_size,
+        lr_batch_size=lr_batch_size,
+        peak_lr=config.method.peak_learning_rate(lr_batch_size),
+        warmup_steps=config.method.warmup_steps(run_length),
         visits_per_micro_batch=visits_per_micro_batch,
         derived=(),
         replayed_visits=replayed_visits,
@@ -266,7 +272,7 @@ def _explain_plan(config: RunConfig, plan: Plan, items: int, world_size: int) ->
 
     # Batch size
     yield Derived("processes", world_size, "as launched")
-    yield Derived("items in the data", items, f"data.source={data.source}")
+    yield Derived(f"items {DATA_SIZE}", items, f"data.source={data.source}")
     if data.source == "frames" and data.frame_times is None:
         yield Derived("frames per second", data.frame_rate, "data.frame_rate")
     divisor = f"({world_size} processes x {config.engine.accumulate} micro-batches)"
@@ -297,9 +303,9 @@ def _explain_plan(config: RunConfig, plan: Plan, items: int, world_size: int) ->
     reason = method.explained_learning_rate(plan.lr_batch_size)
     if config.compat.lr_counts_repeats:
         reason += " (compat.lr_counts_repeats)"
-    yield Derived("peak learning rate", method.peak_learning_rate(plan.lr_batch_size), reason)
+    yield Derived("peak learning rate", plan.peak_lr, reason)
     reason = f"method.warmup_epochs {method.warmup_epochs} x {steps_per_epoch} steps, capped at the run length"
-    yield Derived("warm-up steps", method.warmup_steps(run_length), reason)
+    yield Derived("warm-up steps", plan.warmup_steps, reason)
 
     # Quirks of the released code
     if run_length.epoch_stride > 1:

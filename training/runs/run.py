@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from midway_hub._utils.files.addresses import local_path
+from midway_hub._utils.files.atomic import whole_folder
 from midway_hub._utils.files.json import write_json
 from midway_hub.hub import WeightsNotFoundError
 from midway_hub.hub.credits import origin_of
@@ -182,7 +183,7 @@ class TrainingRun[C: Configuration](Run):
 
     def warmup_steps(self) -> int:
         """Return the length of the warm-up."""
-        return self._planned("warm-up steps")
+        return self.plan.warmup_steps
 
     # Methods shared by all kinds
 
@@ -191,12 +192,9 @@ class TrainingRun[C: Configuration](Run):
             self.findings(),
             steps=self.run_length.steps,
             warmup_steps=self.warmup_steps(),
-            peak_lr=self._planned("peak learning rate"),
+            peak_lr=self.plan.peak_lr,
             advice=self.how_to_measure,
         )
-
-    def _planned(self, name: str) -> Any:
-        return next((number.value for number in self.plan.derived if number.name == name), 0)
 
     def late_probes(self) -> list[Probe]:
         scored = [monitor for monitor, _ in self._last_scores()]
@@ -327,8 +325,8 @@ class TrainingRun[C: Configuration](Run):
         if not self.resumes:
             record_initial_weights(self.directory, self.config)
         if not (self.directory / "samples").exists():
-            (self.directory / "samples").mkdir()
-            self.save_samples(self.directory / "samples")
+            with whole_folder(self.directory / "samples") as folder:
+                self.save_samples(folder)
 
 
 def write_origin(run_dir: Path, start: WeightsSettings) -> None:

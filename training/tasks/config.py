@@ -12,7 +12,8 @@ from midway_hub.models.storage.resolving import resolve
 from midway_hub.segmentation.crops import CROP
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.configuration.text import ConfigError
-from midway_hub.training.engine.protocol import Derived, Keep, Plan, RunLength, share_of_step
+from midway_hub.training.engine.protocol import DATA_SIZE, Derived, Keep, Plan, RunLength, share_of_step
+from midway_hub.training.methods.optimization import OptimizationSettings
 from midway_hub.training.recipes.configuration import Configuration
 from midway_hub.training.tasks.base import StartSettings
 from midway_hub.training.tasks.data import FlowData, SegmentationData
@@ -163,7 +164,13 @@ def make_task_plan(config: AnyConfig, *, items: int, world_size: int) -> Plan:
     """
     data = config.data
     accumulate = config.engine.accumulate
-    plan = plan_batches(config, data.batch_size, examples_per_epoch=data.epoch_examples or items, world_size=world_size)
+    plan = plan_batches(
+        config,
+        data.batch_size,
+        config.task.optimization,
+        examples_per_epoch=data.epoch_examples or items,
+        world_size=world_size,
+    )
     micro_batch_size = plan.visits_per_micro_batch
     if micro_batch_size == world_size == 1 and isinstance(config, SegmentationConfig):
         head = head_config(config.task, *config.data.classes())
@@ -177,7 +184,14 @@ def make_task_plan(config: AnyConfig, *, items: int, world_size: int) -> Plan:
     return replace(plan, derived=tuple(_explain_plan(config, plan.run_length, items, world_size, micro_batch_size)))
 
 
-def plan_batches(config: Configuration, batch_size: int, *, examples_per_epoch: int, world_size: int) -> Plan:
+def plan_batches(
+    config: Configuration,
+    batch_size: int,
+    optimization: OptimizationSettings,
+    *,
+    examples_per_epoch: int,
+    world_size: int,
+) -> Plan:
     """Compute the plan of a run on single examples, without its explanations.
 
     Raises:
@@ -191,7 +205,14 @@ def plan_batches(config: Configuration, batch_size: int, *, examples_per_epoch: 
         batch_size=batch_size,
         visits_per_step=batch_size,
     )
-    return Plan(run_length=run_length, lr_batch_size=batch_size, visits_per_micro_batch=share, derived=())
+    return Plan(
+        run_length=run_length,
+        lr_batch_size=batch_size,
+        peak_lr=optimization.lr,
+        warmup_steps=optimization.rising_steps(run_length),
+        visits_per_micro_batch=share,
+        derived=(),
+    )
 
 
 def _explain_plan(
@@ -205,7 +226,7 @@ def _explain_plan(
 
     # Batch size and run length
     yield Derived("processes", world_size, "as launched")
-    yield Derived("examples in the data", items, data.describe_length())
+    yield Derived(f"examples {DATA_SIZE}", items, data.describe_length())
     divisor = f"({world_size} processes x {config.engine.accumulate} micro-batches)"
     yield Derived("examples per micro-batch", micro_batch_size, f"data.batch_size {data.batch_size} / {divisor}")
     yield Derived("steps per epoch", steps_per_epoch, f"{data.epoch_examples or items} / {data.batch_size}")

@@ -143,7 +143,9 @@ def make_plan(config: MovingObjectsConfig, *, items: int, world_size: int) -> Pl
         ConfigError: A batch cannot be divided among processes and micro-batches.
     """
     data = config.data
-    plan = plan_batches(config, data.batch_size, examples_per_epoch=items, world_size=world_size)
+    plan = plan_batches(
+        config, data.batch_size, config.task.optimization, examples_per_epoch=items, world_size=world_size
+    )
     derived = (
         Derived("processes", world_size, "as launched"),
         Derived("training frames", items, f"data.max_frames={data.max_frames} at most, less the held-out ones"),

@@ -9,6 +9,7 @@ from training_runs import command, without_plots
 
 import midway_hub as mh
 from midway_hub.training.evaluation.propagation_scores import region_similarity
+from midway_hub.training.experimental.guess_what_moves.run import MovingObjectsRun, make_plan
 from midway_hub.training.experimental.guess_what_moves.validation import describe_collapse
 from midway_hub.training.report.record import read_run
 
@@ -101,6 +102,13 @@ def test_dry_run_writes_nothing(videos, tmp_path):
     assert code == 0, err
     assert '"training frames": 9' in out
     assert not (tmp_path / "run").exists()
+
+
+def test_verdict_knows_the_warmup():
+    warmup = ["task.optimization.warmup_epochs=null", "task.optimization.warmup_steps=40"]
+    config = MovingObjectsRun.load("guess_what_moves", ["data.path=videos", *warmup])
+    plan = make_plan(config, items=100, world_size=1)
+    assert (plan.warmup_steps, plan.peak_lr) == (40, config.task.optimization.lr)
 
 
 def test_videos_are_required(tmp_path):
