@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from statistics import fmean
 from typing import Any, Literal, get_args
 
 import numpy as np
@@ -25,7 +26,6 @@ from midway_hub.media.splits import SPLITS, find_splits, split_folder, splits_of
 from midway_hub.models.processing import load_frame
 from midway_hub.training.engine.run_directory import versions
 from midway_hub.training.evaluation.loop import Rows, network_settings, plain, shown, write_results
-from midway_hub.training.evaluation.probes.recognition import score_labels
 from midway_hub.training.evaluation.probes.solvers import CrossEntropy, fit_linear, knn_predict
 
 Pooling = Literal["cls", "mean", "both"]
@@ -291,9 +291,9 @@ class ClassScores:
 
 def class_scores(predicted: Tensor, labels: Tensor, classes: tuple[str, ...]) -> ClassScores:
     """Compute the accuracies of predictions (m,) against labels (m,)."""
-    scores = score_labels(len(classes), [(predicted.numpy(), labels.numpy())])
-    per_class = {classes[label]: scores.recall[str(label)] for label in labels.unique().tolist()}
-    return ClassScores(top1=scores.accuracy, mean_class=scores.class_accuracy, classes=per_class)
+    correct = 100 * (predicted == labels).double()
+    per_class = {classes[label]: correct[labels == label].mean().item() for label in labels.unique().tolist()}
+    return ClassScores(top1=correct.mean().item(), mean_class=fmean(per_class.values()), classes=per_class)
 
 
 def logistic_predict(train: Tensor, labels: Tensor, test: Tensor, *, classes: int) -> tuple[Tensor, float]:

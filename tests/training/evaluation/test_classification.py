@@ -230,6 +230,11 @@ def test_scores_match_worked_example():
     assert scores.mean_class == pytest.approx((200 / 3 + 100) / 2)
 
 
+def test_class_255_is_scored():
+    scores = class_scores(torch.tensor([0, 0, 256, 255]), torch.tensor([0, 255, 256, 255]), tuple(map(str, range(257))))
+    assert (scores.top1, scores.classes) == (75, {"0": 100, "255": 50, "256": 100})
+
+
 # -- all of it -----------------------------------------------------------------------------------------------------
 
 
