@@ -243,7 +243,7 @@ def evaluate_segmentation(
         )
     head = network.segmentation_head.config
     classes = dataset.classes
-    pipeline = pipeline or _pipeline_of(network)
+    pipeline = pipeline or pipeline_of(network)
     window = head.slide if slide == "default" else slide
     differing_names = check_classes(head.class_set(_selection(network, dataset)).names, classes, name=dataset.name)
     if differing_names and not scored_classes(options.get("out"), classes):
@@ -308,7 +308,7 @@ def predict_labels(
     return logits[0].argmax(dim=0).cpu().numpy()
 
 
-def _pipeline_of(network: MidwayNetwork) -> SegmentationPipeline | None:
+def pipeline_of(network: MidwayNetwork) -> SegmentationPipeline | None:
     """Return the pipeline that resizes images as in the head's training; None if the head has no `scale`."""
     scale = network.segmentation_head.config.scale
     return None if scale is None else SegmentationPipeline(scale=scale)
@@ -336,7 +336,7 @@ def segmentation_probe(dataset: SegmentationDataset, limit: int | None = None) -
         check_classes(network.segmentation_head.config.class_set(classes).names, dataset.classes, name=dataset.name)
         meter = SegmentationMeter(dataset.classes)
         for sample in map(dataset.__getitem__, indices):
-            labels = predict_labels(network, sample, _pipeline_of(network), slide="default", classes=classes)
+            labels = predict_labels(network, sample, pipeline_of(network), slide="default", classes=classes)
             meter.update(labels, sample.labels, name=sample.name)
         scores = meter.result()
         return {f"segmentation/{name}": getattr(scores, name) for name in ("miou", "accuracy", "class_accuracy")}

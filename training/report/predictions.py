@@ -6,12 +6,11 @@ from PIL import Image
 
 from midway_hub import MidwayNetwork
 from midway_hub.media.drawing import stacked
-from midway_hub.models.heads.class_sets import as_keyword
 from midway_hub.training.data.flow import FlowDataset
 from midway_hub.training.data.segmentation import SegmentationDataset
 from midway_hub.training.evaluation.flow import flow_strip
 from midway_hub.training.evaluation.loop import inputs_of
-from midway_hub.training.evaluation.segmentation import segmentation_strip
+from midway_hub.training.evaluation.segmentation import pipeline_of, predict_labels, segmentation_strip
 
 DRAWN_SAMPLES = 4
 PANEL_WIDTH = 260  # pixels
@@ -19,12 +18,12 @@ PANEL_WIDTH = 260  # pixels
 
 @torch.no_grad()
 def draw_segmentation(net: MidwayNetwork, dataset: SegmentationDataset, limit: int) -> Image.Image:
-    """Draw one row for each of a few of the first `limit` images, at their original size as in the run's evaluation."""
+    """Draw one row for each of a few of the first `limit` images, which are segmented as in the run's evaluation."""
     classes = net.segmentation_head.config.selection_for(dataset.classes)
     rows = []
     for index in _spread(min(len(dataset), limit)):
         sample = dataset[index]
-        labels = net.segment(*inputs_of(net, sample.image), **as_keyword(classes)).labels[0].cpu().numpy()
+        labels = predict_labels(net, sample, pipeline_of(net), slide="default", classes=classes)
         rows.append(segmentation_strip(sample, labels, dataset.classes, dataset.palette, width=PANEL_WIDTH))
     return stacked(rows)
 

@@ -28,6 +28,7 @@ from midway_hub.training.evaluation.segmentation import (
     segmentation_strip,
     segmentation_tables,
 )
+from midway_hub.training.report.predictions import draw_segmentation
 
 CLASSES = ("sky", "tree", "house")
 PALETTE = ((10, 20, 200), (20, 200, 30), (200, 30, 30))
@@ -207,6 +208,13 @@ def test_probe_matches_evaluation(net):
         "segmentation/accuracy": numbers.accuracy,
         "segmentation/class_accuracy": numbers.class_accuracy,
     }
+
+
+def test_report_predicts_at_the_heads_scale():
+    network = make_net(scale=(84, 60))
+    network.__class__ = ByBrightness
+    draw_segmentation(network, pictures(), limit=1)
+    assert network.asked["size"] == (60, 84)
 
 
 def test_probe_rejects_other_classes(net):
