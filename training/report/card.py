@@ -271,6 +271,6 @@ def reproduction_command(record: RunRecord, load: LoadRecipe | None = None) -> s
 
 def _format_override(key: str, value: Any) -> str:
     if not isinstance(value, str):
-        return json.dumps(value)
+        return json.dumps(without_folders(value))
     is_path = key.endswith(("path", "images", "labels", "root")) or ".roots." in key
     return "PATH" if is_path else without_folders(value)

@@ -181,6 +181,16 @@ def test_command_lists_recipe_overrides(tmp_path):
     assert load_config("smoke", words[5:]).views == load_config("smoke", overrides).views
 
 
+def test_command_hides_folders_in_lists(tmp_path):
+    from midway_hub.training.runs.finetuning import FlowFinetuning
+
+    parts = "data.parts=[{name: chairs/train, root: /home/somebody/chairs}]"
+    config = FlowFinetuning.load("paper/flow_vits", [parts]).to_dict()
+    command = reproduction_command(read_run(write_run(tmp_path / "run", config=config)), FlowFinetuning.load)
+    assert "PATH/chairs" in command
+    assert "somebody" not in command
+
+
 def test_command_falls_back_to_run_config(tmp_path):
     record = read_run(write_run(tmp_path / "run", config={**CONFIG, "recipe": "gone.yaml"}))
     assert (
