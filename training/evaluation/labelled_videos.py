@@ -151,11 +151,11 @@ def davis_sequences(root: Path, *, split: str = "val", binary: bool = False) -> 
 
 
 def folder_sequences(root: Path, *, binary_only: bool = False) -> SequenceSet:
-    """List all videos in the layout of DAVIS. Indexed PNGs contain object ids, and other masks are white on black.
+    """List all videos in the layout of DAVIS. A mask contains object ids, or one white object on black.
 
     Args:
         root: Contains JPEGImages/480p/SEQUENCE/00000.jpg and Annotations/480p/SEQUENCE/00000.png.
-        binary_only: Leave out the videos with indexed masks. In DAVIS, their objects need not move.
+        binary_only: Leave out the videos with object ids. In DAVIS, their objects need not move.
 
     Raises:
         FileNotFoundError: There are no such videos.
@@ -163,18 +163,19 @@ def folder_sequences(root: Path, *, binary_only: bool = False) -> SequenceSet:
     frame_dirs = _list_video_folders(root / "JPEGImages/480p", "DAVIS")
     videos = [(folder.name, folder, root / "Annotations/480p" / folder.name) for folder in frame_dirs]
     dataset = _make_mask_dataset("davis", "folder", videos, len(videos), all_labelled=True)
-    sequences = [replace(video, binary=not _is_indexed(video.labels.get(0))) for video in dataset.sequences]
+    sequences = [replace(video, binary=not _has_object_ids(video.labels.get(0))) for video in dataset.sequences]
     sequences = [video for video in sequences if video.binary or not binary_only]
     if not sequences:
         raise FileNotFoundError(f"no video in {root} has black-and-white masks; save them as 0 and 255")
     return replace(dataset, sequences=tuple(sequences), expected=len(sequences))
 
 
-def _is_indexed(path: Path | None) -> bool:
+def _has_object_ids(path: Path | None) -> bool:
+    """Return whether a mask is indexed, or is greyscale with several small values instead of black and white."""
     if path is None or not path.is_file():  # `SequenceSet.missing` reports it
         return False
     with opened_picture(path, "mask") as (image, _):
-        return image.mode == "P"
+        return image.mode == "P" or (image.mode == "L" and 1 < np.asarray(image).max() < 128)
 
 
 def vip_sequences(root: Path) -> SequenceSet:

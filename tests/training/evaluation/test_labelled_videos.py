@@ -42,6 +42,14 @@ def test_folder_reads_both_kinds_of_masks(root):
         folder_sequences(root, binary_only=True)
 
 
+def test_greyscale_object_ids_equal_indexed_ones(root):
+    expected = folder_sequences(root).sequences[1].label_map(1)
+    for file in (root / "Annotations/480p/indexed").iterdir():
+        Image.fromarray(np.array(Image.open(file))).save(file)
+    np.testing.assert_array_equal(folder_sequences(root).sequences[1].label_map(1), expected)
+    assert [video.name for video in folder_sequences(root, binary_only=True).sequences] == ["binary"]
+
+
 def test_propagation_records_keyframes(root):
     result = evaluate("propagation", root, "--dataset folder -m midway_pico -s size=48x64 --keyframes 3")
     assert (result["sequences"], result["settings"]["keyframes"]) == (2, 3)
