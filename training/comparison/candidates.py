@@ -85,7 +85,7 @@ class Candidate:
                 _log.warning("the start of %s cannot be rebuilt, so random weights stand in: %s", self.name, error)
 
             trained = self.load()
-            torch.manual_seed(0)
+            torch.default_generator.manual_seed(0)
             return "untrained architecture", _untrained_like(trained).eval()
 
 

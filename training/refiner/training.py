@@ -146,7 +146,7 @@ def _make_run(out: Path, settings: RefinerSettings, examples: RefinerExamples, h
         visits_per_step=settings.batch_size,
     )
     with torch.random.fork_rng(devices=()):
-        torch.manual_seed(0)
+        torch.default_generator.manual_seed(0)
         network = RefinerLoss()
     groups = [
         group | {"weight_decay": OPTIMIZATION.weight_decay if group["params"][0].ndim > 1 else 0.0}

@@ -146,7 +146,7 @@ def train_tracker(
     files = _write_clips(materials, flow_net, encoder, out / CLIPS, settings.clips, progress)
 
     with torch.random.fork_rng(devices=()):
-        torch.manual_seed(0)
+        torch.default_generator.manual_seed(0)
         network = PointNetwork()
     optimizer = torch.optim.AdamW(network.parameters(), settings.lr, betas=(0.9, 0.98), weight_decay=0.01)
     first_round = load_tracker_state(out, network, optimizer)

@@ -243,7 +243,7 @@ def _untrained_field(
         )
 
     with torch.random.fork_rng(devices=()):
-        torch.manual_seed(settings.seed)
+        torch.default_generator.manual_seed(settings.seed)
         field = TrackField(tracks, torch.from_numpy(starts.frames), cue_maps(pixels, flows), settings.hidden)
     return field.to(flow.device) if isinstance(flow, MidwayNetwork) else field
 

@@ -18,8 +18,7 @@ from midway_hub.models.layers.windows import pad_to, round_up
 from midway_hub.models.running.devices import checked_device
 from midway_hub.registry import FLOW_BASELINES
 
-RAFT_SIZES = ("large", "small")
-RAFTS = tuple(f"raft_{size}" for size in RAFT_SIZES)
+RAFTS = ("raft_large", "raft_small")
 RAFT_UPDATES = 12  # iterations by default, as in torchvision
 RAFT_LEAST_SIDE = 128  # below, its coarsest correlation map has no two rows
 RAFT_MULTIPLE = 8
@@ -132,12 +131,10 @@ class RAFT:
         updates: int = RAFT_UPDATES,
         device: torch.device | str = "cpu",
     ) -> None:
-        if size not in RAFT_SIZES:
-            raise ValueError(f"the RAFT size must be one of {', '.join(RAFT_SIZES)}, got {size!r}")
         from torchvision.models import optical_flow
 
         with torch.random.fork_rng(devices=()):
-            torch.manual_seed(SEED)
+            torch.default_generator.manual_seed(SEED)
             network = getattr(optical_flow, f"raft_{size}")(weights=None, progress=False)
         if weights is not None:
             _load(network, weights)
@@ -211,12 +208,12 @@ class PtlFlow:
         chosen = "things" if weights is None else str(weights)
         try:
             with torch.random.fork_rng(devices=()):
-                torch.manual_seed(SEED)
+                torch.default_generator.manual_seed(SEED)
                 self.network = ptlflow.get_model(model, ckpt_path=None if chosen == RANDOM else chosen)
         except Exception as error:
             raise ValueError(f"ptlflow could not load the model {model!r} with weights {chosen!r}: {error}") from error
-        self.network = self.network.eval().to(checked_device(device))
         self._device = checked_device(device)
+        self.network.eval().to(self._device)
         self._adapter = IOAdapter
         self.name = f"{PTLFLOW}{model}" + (" (random weights)" if chosen == RANDOM else "")
         self.settings: dict[str, Any] = {

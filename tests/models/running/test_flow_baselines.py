@@ -189,6 +189,13 @@ def test_raft_with_random_weights_says_so_and_is_the_same_every_time():
     assert torch.equal(torch.random.get_rng_state(), state)
 
 
+def test_raft_does_not_seed_the_gpu(monkeypatch):
+    seeds = []
+    monkeypatch.setattr(torch.cuda, "manual_seed_all", seeds.append)
+    RAFT("small")
+    assert seeds == []
+
+
 def test_raft_takes_a_file_of_weights_and_stores_its_checksum(tmp_path):
     source = RAFT("small").network
     with torch.no_grad():
