@@ -367,9 +367,6 @@ def _checked_labels(labels: np.ndarray) -> tuple[Tensor, list[int]]:
     return torch.from_numpy(labels.astype(np.uint8)), ids
 
 
-# Keypoints of a video's first frame carried through the video, as JHMDB's protocol does.
-
-
 # Features of a network, as label propagation takes them.
 
 

@@ -168,8 +168,9 @@ def adjusted(protocol: PropagationProtocol, changes: Mapping[str, Any]) -> Propa
         if field == "size" and isinstance(value, str):
             value = FrameSize.parse(value)
         value = tuple(value) if isinstance(value, list) else value
-        wanted = (int, float, type(None)) if field == "radius" else (type(getattr(protocol, field)),)
-        if not isinstance(value, wanted):
+        value = float(value) if field == "temperature" and isinstance(value, int) else value
+        types = (int, float, type(None)) if field == "radius" else (type(getattr(protocol, field)),)
+        if not isinstance(value, types):
             raise ValueError(
                 f"{field} must have the same type as its default {getattr(protocol, field)!r}, got {value!r}"
             )

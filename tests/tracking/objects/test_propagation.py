@@ -478,6 +478,10 @@ def test_a_changed_protocol_says_so_in_its_name():
     assert (changed.top_k, changed.size) == (10, FrameSize("short", 240))
 
 
+def test_temperature_may_be_a_whole_number():
+    assert adjusted(DINO, {"temperature": 1}).temperature == 1.0
+
+
 @pytest.mark.parametrize(
     ("changes", "wanted"),
     [
