@@ -7,9 +7,6 @@ from torch import Tensor
 
 from midway_hub.models.processing.validation import need_finite
 
-Over = Literal["centre", "patch"]
-
-
 Rule = Literal["peak", "soft"]
 
 

@@ -202,20 +202,16 @@ def test_the_truth_at_the_centre_of_an_odd_patch_is_one_pixel():
     assert truth_at_patches(truth, patch_size=3)[0].flatten().tolist() == [4, 4]
 
 
-def test_the_truth_over_a_patch_is_the_mean_of_its_valid_pixels_if_they_are_half_of_it():
-    truth = torch.zeros(1, 2, 2, 4)
-    truth[0, 0] = torch.tensor([[1.0, 3.0, 8.0, 9.0], [7.0, 7.0, 9.0, 9.0]])
-    valid = torch.tensor([[[True, True, True, False], [False, False, False, False]]])
-    sampled, counts = truth_at_patches(truth, valid=valid, patch_size=2, over="patch")
-    assert counts.tolist() == [[[True, False]]]
-    assert sampled[0, 0].tolist() == [[2, 0]]
+def test_each_patch_has_its_own_centre():
+    y, x = torch.meshgrid(torch.arange(16.0), torch.arange(24.0), indexing="ij")
+    sampled, _ = truth_at_patches(torch.stack([x, y])[None], patch_size=8)
+    assert sampled[0].tolist() == [[[3.5, 11.5, 19.5]] * 2, [[3.5] * 3, [11.5] * 3]]
 
 
 @pytest.mark.parametrize(
     ("truth", "arguments", "message"),
     [
         (torch.zeros(1, 2, 30, 32), {}, r"16.*got \(1, 2, 30, 32\)"),
-        (torch.zeros(1, 2, 32, 32), {"over": "corner"}, r"over.*'centre'.*'patch'.*got 'corner'"),
         (torch.zeros(1, 2, 32, 32), {"valid": torch.ones(32, 32)}, r"valid must be \(1, 32, 32\), got \(32, 32\)"),
     ],
 )

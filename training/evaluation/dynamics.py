@@ -289,8 +289,7 @@ def pool_scores(sums: Sequence[Sequence[Sequence[float]]]) -> dict[str, CoarseSc
     """Combine the `patch_sums` of several pairs into the metrics of the regions `all`, `confident` and `moving`."""
     scores = {}
     for region, row in zip(REGIONS, np.sum(np.array(sums), axis=0), strict=True):
-        with np.errstate(invalid="ignore"):
-            means = row[1:] / (row[0] if row[0] > 0 else np.nan)
+        means = row[1:] / (row[0] if row[0] > 0 else np.nan)
         hits = {name: 100 * float(mean) for name, mean in zip(HIT_METRICS, means[1:], strict=True)}
         scores[region] = CoarseScores(epe=float(means[0]), hits=hits, patches=round(float(row[0]), 3))
     return scores

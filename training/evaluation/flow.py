@@ -265,8 +265,7 @@ class FlowMeter:
         """Add the errors of an estimate (2, H, W) for one pair."""
         errors = pixel_errors(estimate, sample)
         sums = _region_sums(errors, sample.occluded)
-        with np.errstate(invalid="ignore"):
-            means = np.where(sums[:, :1] > 0, sums / sums[:, :1], 0.0)  # column 0 becomes 1 for non-empty regions
+        means = sums / np.maximum(sums[:, :1], 1)  # column 0 becomes 1 for non-empty regions
         self._add(sample.sequence, sums, means, 1)
 
     def state(self) -> dict[str, Any]:
@@ -363,8 +362,7 @@ def _region_sums(errors: PixelErrors, occluded: np.ndarray | None) -> np.ndarray
 
 def _named_means(sums: np.ndarray) -> dict[str, float]:
     """Divide the sums of every region by its count, and name the means as in `FlowResult`."""
-    with np.errstate(invalid="ignore"):
-        means = sums[:, 1:] / np.where(sums[:, :1] > 0, sums[:, :1], np.nan)
+    means = sums[:, 1:] / np.where(sums[:, :1] > 0, sums[:, :1], np.nan)
     return {
         (metric if region == "all" else f"{region}/{metric}"): float(means[row, column])
         for row, region in enumerate(REGIONS)

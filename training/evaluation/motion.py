@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any, Protocol, Unpack
 
@@ -143,12 +143,10 @@ def flow_teller(video: MovingVideo, provider: FlowProvider | None) -> FlowBetwee
         provider: Estimates the flow. With None, the ground truth of a synthetic video is used; for any other video,
             the returned function then raises a ValueError.
     """
-    cache: dict[int, torch.Tensor] = {}
 
+    @cache
     def load(number: int) -> torch.Tensor:
-        if number not in cache:
-            cache[number] = torch.from_numpy(video.frame(number)).permute(2, 0, 1)[None].contiguous()
-        return cache[number]
+        return torch.from_numpy(video.frame(number)).permute(2, 0, 1)[None].contiguous()
 
     def flow_between(first: int, second: int) -> np.ndarray:
         if provider is not None:

@@ -6,7 +6,6 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub.analysis.coarse_flow import Over
 from midway_hub.models.layers.flow import sample
 
 
@@ -42,14 +41,12 @@ class FlowScores:
         return {f"{prefix}epe": self.epe, **{f"{prefix}hit_{radius:g}": rate for radius, rate in self.hits.items()}}
 
 
-def flow_scores(
-    flow: Tensor, truth: Tensor, *, valid: Tensor | None = None, patch_size: int = 16, over: Over = "centre"
-) -> FlowScores:
+def flow_scores(flow: Tensor, truth: Tensor, *, valid: Tensor | None = None, patch_size: int = 16) -> FlowScores:
     """Score a coarse flow (B, 2, h, w) in pixels; all patches of a batch count alike.
 
     All other arguments are those of `truth_at_patches`. Mismatched shapes raise a ValueError.
     """
-    sampled, counts = truth_at_patches(truth, valid=valid, patch_size=patch_size, over=over)
+    sampled, counts = truth_at_patches(truth, valid=valid, patch_size=patch_size)
     if flow.shape != sampled.shape:
         raise ValueError(
             f"flow must be {tuple(sampled.shape)} to match a ground truth of {tuple(truth.shape)} and patches of "
@@ -60,16 +57,15 @@ def flow_scores(
     return FlowScores(epe=errors.mean().item(), hits=hits, patches=errors.numel())
 
 
-def truth_at_patches(
-    truth: Tensor, *, valid: Tensor | None = None, patch_size: int = 16, over: Over = "centre"
-) -> tuple[Tensor, Tensor]:
-    """Sample dense flow (B, 2, H, W) in pixels once per patch.
+def truth_at_patches(truth: Tensor, *, valid: Tensor | None = None, patch_size: int = 16) -> tuple[Tensor, Tensor]:
+    """Sample dense flow (B, 2, H, W) in pixels at the centre of each patch.
+
+    The value is the mean of the four pixels around the centre, or the one pixel there if the side is odd. A patch
+    counts only if all of them are valid.
 
     Args:
         valid: (B, H, W) bool, where the truth is known and the pixel counts (say, is not occluded); default: where the
             truth is finite. Flow that is not finite never counts.
-        over: `"centre"`: the mean of the four pixels around the centre (of the one pixel there, if the side is odd),
-            all of which must be valid. `"patch"`: the mean of the patch's valid pixels, at least half of all.
 
     Returns:
         (B, 2, h, w) in pixels, 0 where it does not count, and (B, h, w) bool, where it counts.
@@ -77,36 +73,19 @@ def truth_at_patches(
     if truth.ndim != 4 or truth.shape[1] != 2 or truth.shape[2] % patch_size or truth.shape[3] % patch_size:
         shape = tuple(truth.shape)
         raise ValueError(f"truth must be (B, 2, H, W) with H and W multiples of {patch_size}, got {shape}")
-    if over not in ("centre", "patch"):
-        raise ValueError(f"over must be 'centre' or 'patch', got {over!r}")
     known = truth.isfinite().all(dim=1)
     if valid is not None:
         if valid.shape != known.shape:
             raise ValueError(f"valid must be {tuple(known.shape)}, got {tuple(valid.shape)}")
         known = known & valid.bool()
-    weight = known[:, None].to(truth.dtype)
-    patches = truth.masked_fill(~known[:, None], 0)
-    window, needed = patch_size, 0.5
-    if over == "centre":
-        window, needed = 2 - patch_size % 2, 1.0
-        margin = (patch_size - window) // 2
-        inside = _centres(truth.shape[-2:], patch_size, margin, window, truth.device)
-        patches, weight = (values[..., inside[0], :][..., inside[1]] for values in (patches, weight))
-    share = F.avg_pool2d(weight, window)
-    mean = F.avg_pool2d(patches, window) / share.clamp_min(1e-12)
-    counts = share[:, 0] >= needed - 1e-6
+
+    # Pool a window at the centre of each patch
+    window = 2 - patch_size % 2
+    margin = (patch_size - window) // 2
+    known_truth = truth.masked_fill(~known[:, None], 0)
+    mean = F.avg_pool2d(known_truth[..., margin:, margin:], window, stride=patch_size)
+    counts = F.avg_pool2d(known[:, margin:, margin:].to(truth.dtype), window, stride=patch_size) == 1
     return mean * counts[:, None], counts
-
-
-def _centres(
-    size: torch.Size, patch_size: int, margin: int, window: int, device: torch.device
-) -> tuple[Tensor, Tensor]:
-    """Rows and columns of the pixels at the patches' centres, `window` of them per patch."""
-    rows, columns = (
-        (torch.arange(0, side, patch_size)[:, None] + margin + torch.arange(window)).flatten().to(device)
-        for side in size
-    )
-    return rows, columns
 
 
 def forward_backward_confidence(forward: Tensor, backward: Tensor, *, patch_size: int = 16) -> Tensor:

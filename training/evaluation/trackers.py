@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from scipy.ndimage import map_coordinates
 
 from midway_hub import MidwayNetwork
 from midway_hub._utils.plugins import import_extra
@@ -243,18 +244,9 @@ class _FlowCache:
 
 def _sample_flow(flow: np.ndarray, points: np.ndarray) -> np.ndarray:
     """Sample flow (H, W, 2) bilinearly at points (P, 2). Points outside the frame get the flow at its edge."""
-    height, width = flow.shape[:2]
-    clipped = points.clip(0, [width - 1, height - 1])
-
-    # The four surrounding pixels, and the position between them
-    left, top = np.minimum(clipped.astype(int), [max(width - 2, 0), max(height - 2, 0)]).T
-    weight_x, weight_y = (clipped - np.stack([left, top], axis=1)).T[..., None]
-    right = np.minimum(left + 1, width - 1)
-    bottom = np.minimum(top + 1, height - 1)
-
-    upper = flow[top, left] * (1 - weight_x) + flow[top, right] * weight_x
-    lower = flow[bottom, left] * (1 - weight_x) + flow[bottom, right] * weight_x
-    return upper * (1 - weight_y) + lower * weight_y
+    rows_and_columns = points.T[::-1]
+    planes = np.moveaxis(flow, -1, 0)
+    return np.stack([map_coordinates(plane, rows_and_columns, float, order=1, mode="nearest") for plane in planes], 1)
 
 
 class ChainedDIS:

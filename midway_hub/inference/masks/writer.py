@@ -145,8 +145,6 @@ def with_label_maps(
 
     A map that may have been corrected first goes to the backup, by default beside its folder.
     """
-    if not files:
-        return
     backup = backup or Backup(files[0].parent)
 
     def write(pair: tuple[SegmentationResult, Path]) -> SegmentationResult:

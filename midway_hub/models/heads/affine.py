@@ -32,6 +32,7 @@ from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.flow import doubled, halved, halved_antialiased, splat, upsample_convex, warp
 from midway_hub.models.layers.lucas_kanade import lucas_kanade
 from midway_hub.models.layers.modes import stop_gradient
+from midway_hub.models.layers.neighbours import shifted
 from midway_hub.models.rules import LARGEST, Rule, between, one_of
 
 DISPLACEMENT_SHARE = 0.4  # of the frames' short side, up to which motion is found
@@ -274,11 +275,7 @@ class DetailStep(nn.Module):
         warped = warp(target, F.interpolate(fixed, scale_factor=CELL, mode="bilinear"), outside="border")
         difference = warped - source
         gradient_step = lucas_kanade((warped + source) / 2, difference, reach=1, ridge=RIDGE, most=1.0, cell=CELL)
-        padded = F.pad(fixed + gradient_step, (2,) * 4, mode="replicate")
-        left = padded[..., 2:-2, :-4]
-        right = padded[..., 2:-2, 4:]
-        up = padded[..., :-4, 2:-2]
-        down = padded[..., 4:, 2:-2]
+        left, right, up, down = shifted(fixed + gradient_step, ((0, -2), (0, 2), (-2, 0), (2, 0)))
         smooth_step = ((left + right + up + down) / 4 - fixed).clamp(-1, 1)
         steps = torch.stack([gradient_step, smooth_step], 1)
 

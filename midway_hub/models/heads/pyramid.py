@@ -23,6 +23,7 @@ from midway_hub.models.layers.correlation import local_correlation, unit
 from midway_hub.models.layers.flow import doubled, halved, upsample_convex, warp
 from midway_hub.models.layers.lucas_kanade import lucas_kanade
 from midway_hub.models.layers.modes import stop_gradient, without_gradients
+from midway_hub.models.layers.neighbours import ADJACENT, Offsets, shifted
 from midway_hub.models.layers.windows import pad_to, round_up
 from midway_hub.models.rules import LARGEST, Rule, between
 
@@ -31,8 +32,6 @@ RIDGE = 3e-4  # of the Lucas-Kanade step
 LARGEST_GATE = 1.5  # a proposed step is scaled by 0 to this
 RESIDUAL_SCALE = 0.02  # cells per unit of the learned residual
 DISPLACEMENT_SHARE = 1 / 4  # of the frames' short side, up to which motion is found
-
-Offsets = Sequence[tuple[int, int]]  # rows and columns of cells, at most 4 each; the first is (0, 0)
 
 
 @dataclass(frozen=True)
@@ -213,11 +212,7 @@ class Search(nn.Module):
         match_step = soft_peak(volume, self.radius)
 
         # Second proposal: the mean of the four neighbours
-        padded = F.pad(fixed, (1,) * 4, mode="replicate")
-        left = padded[..., 1:-1, :-2]
-        right = padded[..., 1:-1, 2:]
-        up = padded[..., :-2, 1:-1]
-        down = padded[..., 2:, 1:-1]
+        left, right, up, down = shifted(fixed, ADJACENT)
         smooth_step = (left + right + up + down) / 4 - fixed
 
         # Third proposal: a Lucas-Kanade step on intensities at twice the resolution
@@ -242,7 +237,4 @@ class Search(nn.Module):
 
 def neighbours(maps: Tensor, offsets: Offsets) -> Tensor:
     """Stack maps (B, C, h, w) as seen from each offset, and zeros: (B, K, C, h, w)."""
-    height, width = maps.shape[-2:]
-    padded = F.pad(maps, (4,) * 4, mode="replicate")
-    shifted = [padded[..., 4 + y : 4 + y + height, 4 + x : 4 + x + width] for y, x in offsets]
-    return torch.stack([*shifted, torch.zeros_like(maps)], 1)
+    return torch.stack([*shifted(maps, offsets), torch.zeros_like(maps)], 1)

@@ -9,7 +9,7 @@ import torch.nn.functional as F
 from PIL import Image
 from torch import Tensor
 
-from midway_hub.media.labels import IGNORE
+from midway_hub.media.labels import IGNORE, read_label_map
 from midway_hub.media.picture_files import upright
 from midway_hub.models.processing.geometry import Geometry, Placement, Size, by
 
@@ -39,8 +39,6 @@ def fit_label_maps(maps: Any, geometry: Geometry) -> Tensor:
 
 def _read(source: Any, name: str) -> Tensor:
     if isinstance(source, str | os.PathLike):
-        from midway_hub.media.labels import read_label_map
-
         source = read_label_map(os.fspath(source))
     elif isinstance(source, Image.Image):
         source = upright(source, name)

@@ -22,17 +22,16 @@ def quadratic_terms(height: int, width: int, *, device: torch.device | str = "cp
     return torch.stack([x, y, x * x, y * y, x * y, torch.ones_like(x)]).flatten(1)
 
 
-def explained_flow(flow: Tensor, masks: Tensor, known: Tensor | None = None, *, ridge: float = RIDGE) -> Tensor:
+def explained_flow(flow: Tensor, masks: Tensor, *, ridge: float = RIDGE) -> Tensor:
     """Reconstruct flow from one quadratic motion per mask: the sum over masks of mask times polynomial.
 
     Each polynomial is the least-squares fit of mask times flow by mask times terms. Everything is differentiable.
 
     Args:
-        flow: (B, C, H, W) in pixels: x and y, of one flow out of the frame or of several.
+        flow: (B, C, H, W) in pixels: x and y, of one flow out of the frame or of several; NaN where unknown.
         masks: (B, K, H, W) from 0 to 1.
-        known: (B, H, W) bool, pixels with valid flow; default: all.
     """
-    known = check_masks(flow, masks, known)
+    known = flow.isfinite().all(dim=1)
     known_flow = torch.where(known[:, None], flow, 0.0)
     weights = (masks * known[:, None]).to(_exact_dtype(flow.device)) ** 2
     motions = fitted_motions(known_flow, weights, ridge=ridge)
@@ -55,27 +54,11 @@ def fitted_motions(flow: Tensor, weights: Tensor, *, ridge: float = RIDGE) -> Te
     return (fitted.mT @ terms).unflatten(-1, flow.shape[-2:])
 
 
-def unexplained(flow: Tensor, masks: Tensor, known: Tensor | None = None, *, ridge: float = RIDGE) -> Tensor:
+def unexplained(flow: Tensor, masks: Tensor) -> Tensor:
     """Return the mean squared residual (B,) of `explained_flow` over channels and known pixels."""
-    known = check_masks(flow, masks, known)
-    difference = torch.where(known[:, None], explained_flow(flow, masks, known, ridge=ridge) - flow, 0.0)
+    known = flow.isfinite().all(dim=1)
+    difference = torch.where(known[:, None], explained_flow(flow, masks) - flow, 0.0)
     return difference.square().sum(dim=(1, 2, 3)) / (flow.shape[1] * known.sum(dim=(1, 2)).clamp(min=1))
-
-
-def check_masks(flow: Tensor, masks: Tensor, known: Tensor | None) -> Tensor:
-    """Return the known pixels with finite flow, (B, H, W) bool; a ValueError says which shapes do not match."""
-    batch, _, *size = flow.shape
-    if flow.ndim != 4 or flow.shape[1] % 2 or masks.ndim != 4 or masks.shape[0] != batch:
-        raise ValueError(
-            f"expected flow (B, C, H, W) with even C and masks (B, K, H, W), got {[*flow.shape]} and {[*masks.shape]}"
-        )
-    if [*masks.shape[2:]] != size:
-        raise ValueError(
-            f"the masks are {masks.shape[2]}×{masks.shape[3]} pixels (height×width), but the flow is "
-            f"{size[0]}×{size[1]}; resize the masks to match"
-        )
-    finite = flow.isfinite().all(dim=1)
-    return finite if known is None else finite & known
 
 
 FlowBetween = Callable[[int, int], np.ndarray]

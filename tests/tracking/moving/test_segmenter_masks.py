@@ -1,7 +1,6 @@
 """Masked quadratic fits of flow: against motion that is known, and against an independent least-squares solver."""
 
 import numpy as np
-import pytest
 import torch
 
 from midway_hub.tracking.moving.explained_flow import explained_flow, quadratic_terms, unexplained
@@ -66,8 +65,3 @@ def test_gradients_are_those_of_finite_differences():
     masks = torch.rand(1, 2, 5, 6, dtype=torch.float64, generator=generator).requires_grad_()
     flow = torch.randn(1, 2, 5, 6, dtype=torch.float64, generator=generator)
     assert torch.autograd.gradcheck(lambda m: unexplained(flow, m), masks)
-
-
-def test_masks_of_another_size_are_refused():
-    with pytest.raises(ValueError, match=r"24×18 pixels .* flow is 24×36"):
-        explained_flow(quadratic_flow(parts()), torch.ones(1, 2, 24, 18))
