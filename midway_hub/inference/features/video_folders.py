@@ -2,6 +2,7 @@
 
 import logging
 import os
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 from pathlib import Path
@@ -28,7 +29,7 @@ class JoinedClips(Clip):
     """The frames of several clips, one clip after another. Their origins stay the same."""
 
     def __init__(self, clips: Sequence[Clip]) -> None:
-        self._frames = [(clip, position) for clip in clips for position in range(len(clip.numbers))]
+        self._frames = [(clip, number) for clip in clips for number in clip.numbers]
         self.numbers = range(len(self._frames))
         self.every = 1
         self.fps = clips[0].fps
@@ -45,15 +46,15 @@ class JoinedClips(Clip):
     def _parts(self, numbers: Sequence[int]) -> Iterator[Clip]:
         """Group some frames by their clips, so that each video is opened only once for them."""
         for clip, frames in groupby((self._frames[number] for number in numbers), key=lambda frame: frame[0]):
-            yield clip.at(position for _, position in frames)
+            yield clip.at(bisect_left(clip.numbers, own_number) for _, own_number in frames)
 
     def origin(self, number: int) -> FrameOrigin:
-        clip, position = self._frames[number]
-        return clip.origin(clip.numbers[position])
+        clip, own_number = self._frames[number]
+        return clip.origin(own_number)
 
     def stem(self, number: int) -> str | None:
-        clip, position = self._frames[number]
-        return clip.stem(clip.numbers[position])
+        clip, own_number = self._frames[number]
+        return clip.stem(own_number)
 
     def time(self, number: int) -> float:
         return number / self.fps
