@@ -1,6 +1,6 @@
 """Video datasets with labelled frames, in their published layouts: DAVIS, VIP, JHMDB, SegTrack v2 and FBMS-59."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -10,7 +10,7 @@ import numpy as np
 from midway_hub._utils.files.atomic import refuse_irregular
 from midway_hub._utils.files.listing import folders
 from midway_hub.media.finding import files_in
-from midway_hub.media.picture_files import opened_picture
+from midway_hub.media.picture_files import opened_picture, upright
 from midway_hub.media.text import read_lines
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.segmentation.datasets import read_image, read_label_map, read_mask
@@ -163,19 +163,26 @@ def folder_sequences(root: Path, *, binary_only: bool = False) -> SequenceSet:
     frame_dirs = _list_video_folders(root / "JPEGImages/480p", "DAVIS")
     videos = [(folder.name, folder, root / "Annotations/480p" / folder.name) for folder in frame_dirs]
     dataset = _make_mask_dataset("davis", "folder", videos, len(videos), all_labelled=True)
-    sequences = [replace(video, binary=not _has_object_ids(video.labels.get(0))) for video in dataset.sequences]
+    sequences = [replace(video, binary=not _has_object_ids(video.labels.values())) for video in dataset.sequences]
     sequences = [video for video in sequences if video.binary or not binary_only]
     if not sequences:
         raise FileNotFoundError(f"no video in {root} has black-and-white masks; save them as 0 and 255")
     return replace(dataset, sequences=tuple(sequences), expected=len(sequences))
 
 
-def _has_object_ids(path: Path | None) -> bool:
-    """Return whether a mask is indexed, or is greyscale with several small values instead of black and white."""
-    if path is None or not path.is_file():  # `SequenceSet.missing` reports it
-        return False
-    with opened_picture(path, "mask") as (image, _):
-        return image.mode == "P" or (image.mode == "L" and 1 < np.asarray(image).max() < 128)
+def _has_object_ids(masks: Iterable[Path]) -> bool:
+    """Return whether the masks of a video contain object ids, and not one object on black.
+
+    Indexed masks do. Greyscale masks do if they have small values, perhaps beside 255 for unlabelled pixels. They do
+    not if their only value besides 0 is 1 or 255, or if they have the light greys of a soft edge.
+    """
+    values: set[int] = set()
+    for path in filter(Path.is_file, masks):  # `SequenceSet.missing` reports the others
+        with opened_picture(path, "mask") as (image, name):
+            if image.mode != "L":
+                return image.mode == "P"
+            values.update(np.flatnonzero(upright(image, name).histogram()).tolist())
+    return not (values <= {0, 1} or values <= {0, 255}) and values.isdisjoint(range(128, 255))
 
 
 def vip_sequences(root: Path) -> SequenceSet:

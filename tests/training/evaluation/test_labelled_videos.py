@@ -50,6 +50,22 @@ def test_greyscale_object_ids_equal_indexed_ones(root):
     assert [video.name for video in folder_sequences(root, binary_only=True).sequences] == ["binary"]
 
 
+@pytest.mark.parametrize(
+    ("first", "later", "expected"),
+    [
+        ([0, 1, 2, 255], [0, 1, 2, 255], [0, 1, 2, 255]),
+        ([0, 1, 1, 1], [0, 1, 2, 2], [0, 1, 2, 2]),
+        ([0, 1, 1, 1], [0, 0, 1, 1], [0, 0, 1, 1]),
+        ([0, 3, 0, 0], [0, 60, 200, 255], [0, 0, 1, 1]),
+    ],
+    ids=["unlabelled pixels", "later object", "zero and one", "soft edge"],
+)
+def test_greyscale_masks_are_judged_together(root, first, later, expected):
+    for number, values in enumerate([first, later, later, later]):
+        Image.fromarray(np.array([values], np.uint8)).save(root / f"Annotations/480p/binary/{number:05}.png")
+    assert folder_sequences(root).sequences[0].label_map(1).tolist() == [expected]
+
+
 def test_propagation_records_keyframes(root):
     result = evaluate("propagation", root, "--dataset folder -m midway_pico -s size=48x64 --keyframes 3")
     assert (result["sequences"], result["settings"]["keyframes"]) == (2, 3)
