@@ -68,7 +68,7 @@ def merge_outputs(
     finished = {written.source.name for written in (*result.done, *result.skipped)}
     written_state = None
     while stamps := _stamps(outputs, awaited, job.folder):
-        # Wait for the processes whose sources have neither finished nor failed
+        # Leave the table to a later process if a source has neither finished nor failed
         finished |= {each.name for each in sources if each.name not in finished and job.has_finished(each)}
         stamps = {name: stamp for name, stamp in stamps.items() if name in finished}
         others_have_failed = _markers(job.folder).issuperset(map(_marker, awaited - finished))
@@ -107,7 +107,7 @@ def _remember(table: Path, job: ArrayJob, state: str) -> None:
 
 
 def _accept_table(table: Path, job: ArrayJob, state: str) -> bool:
-    """Keep a table if its rows are current, record that unless it is edited, and return whether it was kept.
+    """Return whether a table can stay because its rows are current. If it is also unedited, write its receipt.
 
     Raises:
         OutputExistsError: It is out of date, but somebody has edited it.

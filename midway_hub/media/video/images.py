@@ -24,6 +24,8 @@ class ImageReader(FrameReader):
     """Reads images with Pillow, exactly as `load_frame` does."""
 
     name = "pillow"
+    package = "PIL"
+    reports_damage = True
 
     @abstractmethod
     def _pixels(self, number: int) -> np.ndarray:

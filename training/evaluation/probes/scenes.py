@@ -328,7 +328,7 @@ def read_labelled_folder(
     Raises:
         FileNotFoundError: One of the folders does not exist.
         ValueError: Fewer than two images have a label map, or one does not have the size of its image, or the first
-            or the second half of them is unlabelled.
+            half of them, on which the probe trains, is unlabelled.
     """
     for folder in (images, labels):
         if not folder.is_dir():
@@ -348,10 +348,10 @@ def read_labelled_folder(
         )
 
     frames, label_maps = (torch.from_numpy(np.stack(arrays)) for arrays in zip(*samples, strict=True))
-    if any((half == IGNORE).all() for half in label_maps.tensor_split([len(label_maps) // 2])):
+    if (label_maps[: len(label_maps) // 2] == IGNORE).all():
         raise ValueError(
-            f"half of the label maps in {labels} have no labelled pixel in their central square; the probe trains on "
-            "the first half, in the order of their names, and is tested on the second"
+            f"the probe trains on the first half of the label maps in {labels}, in the order of their names, but these "
+            "have no labelled pixel in their central square; label them, or remove them"
         )
     return normalise(frames.permute(0, 3, 1, 2), normalisation), label_maps.long()
 

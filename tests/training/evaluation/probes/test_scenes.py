@@ -292,10 +292,9 @@ def test_invalid_label_maps_raise(tmp_path, options, message):
         read_labelled_folder(*labelled_folder(tmp_path, **options))
 
 
-@pytest.mark.parametrize("index", [0, 1])
-def test_unlabelled_half_raises(tmp_path, index):
+def test_unlabelled_training_half_raises(tmp_path):
     images, labels = labelled_folder(tmp_path)
-    Image.new("L", (80, 48), 255).save(labels / f"city/{index}.png")
+    Image.new("L", (80, 48), 255).save(labels / "city/0.png")
     with pytest.raises(ValueError, match=re.escape(str(labels))):
         read_labelled_folder(images, labels)
 
