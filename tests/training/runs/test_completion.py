@@ -142,7 +142,7 @@ def test_data_of_an_earlier_release_serve_without_a_network(monkeypatch, closed)
 def test_stand_in_has_timms_features():
     dino = build_dino_stand_in(Path("dino.pth"), parts=("teacher",))
     convert_checkpoint(Path("dino.pth"), Path("dino"))
-    pixels = torch.randn(1, 3, 224, 224)
+    pixels = torch.randn(1, 3, 224, 224, dtype=torch.float64)  # rounding in float32 differs between CPUs
     with torch.no_grad():
-        tokens = mh.MidwayNetwork.from_pretrained("./dino").encode(pixels, output_format="tokens").last
-        torch.testing.assert_close(tokens, dino.forward_features(pixels), atol=1e-4, rtol=0)
+        tokens = mh.MidwayNetwork.from_pretrained("./dino").double().encode(pixels, output_format="tokens").last
+        torch.testing.assert_close(tokens, dino.double().forward_features(pixels), atol=1e-8, rtol=0)
