@@ -90,14 +90,14 @@ def read_binary_mask(path: str | Path) -> np.ndarray:
     The object is brighter than half; of an indexed file, and of one that holds 0 and 1 alone, it is what is above 0.
     """
     with _opened(path) as picture:
-        values = _mask_values(picture, path)
+        values = mask_values(picture, path)
     if values.dtype not in (np.uint8, np.uint16):
         raise LabelMapError(path, f"has mode {picture.mode}; save masks as 8-bit images")
     are_ids = picture.mode == "P" or (values.max() <= 1 and picture.format in _LOSSLESS)
     return (values > (0 if are_ids else np.iinfo(values.dtype).max // 2)).astype(np.uint8)
 
 
-def _mask_values(picture: Image.Image, name: str | Path) -> np.ndarray:
+def mask_values(picture: Image.Image, name: str | Path) -> np.ndarray:
     """Return (H, W): the palette indices of an indexed image, or else the brightest channel; transparency is 0."""
     if picture.mode == "P":
         return np.array(_upright(name, picture))

@@ -10,7 +10,8 @@ import numpy as np
 from midway_hub._utils.files.atomic import refuse_irregular
 from midway_hub._utils.files.listing import folders
 from midway_hub.media.finding import files_in
-from midway_hub.media.picture_files import opened_picture, upright
+from midway_hub.media.labels import mask_values
+from midway_hub.media.picture_files import opened_picture
 from midway_hub.media.text import read_lines
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.segmentation.datasets import read_image, read_label_map, read_mask
@@ -173,16 +174,19 @@ def folder_sequences(root: Path, *, binary_only: bool = False) -> SequenceSet:
 def _has_object_ids(masks: Iterable[Path]) -> bool:
     """Return whether the masks of a video contain object ids, and not one object on black.
 
-    Indexed masks do. Greyscale masks do if they have small values, perhaps beside 255 for unlabelled pixels. They do
-    not if their only value besides 0 is 1 or 255, or if they have the light greys of a soft edge.
+    Indexed masks do. Other masks do if they have an id above 1, more pixels with ids than with 255 (unlabelled), and
+    none of the light greys of a soft edge.
     """
-    values: set[int] = set()
+    counts = np.zeros(256, dtype=np.int64)  # of the pixels with each value
     for path in filter(Path.is_file, masks):  # `SequenceSet.missing` reports the others
         with opened_picture(path, "mask") as (image, name):
-            if image.mode != "L":
-                return image.mode == "P"
-            values.update(np.flatnonzero(upright(image, name).histogram()).tolist())
-    return not (values <= {0, 1} or values <= {0, 255}) and values.isdisjoint(range(128, 255))
+            if image.mode == "P":
+                return True
+            values = mask_values(image, name).clip(0, 255).astype(np.uint8)
+        counts += np.bincount(values.ravel(), minlength=256)
+
+    ids, light_greys, white = counts[1:128], counts[128:255], counts[255]
+    return bool(ids[1:].any() and ids.sum() > white and not light_greys.any())
 
 
 def vip_sequences(root: Path) -> SequenceSet:

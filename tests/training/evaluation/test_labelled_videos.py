@@ -5,6 +5,7 @@ import pytest
 from commands import run_training
 from PIL import Image
 
+from midway_hub.training.data.clip import SampleError
 from midway_hub.training.evaluation.labelled_videos import folder_sequences
 
 
@@ -57,13 +58,22 @@ def test_greyscale_object_ids_equal_indexed_ones(root):
         ([0, 1, 1, 1], [0, 1, 2, 2], [0, 1, 2, 2]),
         ([0, 1, 1, 1], [0, 0, 1, 1], [0, 0, 1, 1]),
         ([0, 3, 0, 0], [0, 60, 200, 255], [0, 0, 1, 1]),
+        ([0, 3, 255, 255], [0, 3, 255, 255], [0, 0, 1, 1]),
     ],
-    ids=["unlabelled pixels", "later object", "zero and one", "soft edge"],
+    ids=["unlabelled pixels", "later object", "zero and one", "soft edge", "stray pixel"],
 )
 def test_greyscale_masks_are_judged_together(root, first, later, expected):
     for number, values in enumerate([first, later, later, later]):
         Image.fromarray(np.array([values], np.uint8)).save(root / f"Annotations/480p/binary/{number:05}.png")
     assert folder_sequences(root).sequences[0].label_map(1).tolist() == [expected]
+
+
+@pytest.mark.parametrize("ids", [np.uint16([[0, 1, 2]]), np.uint8([[[0] * 3, [1] * 3, [2] * 3]])], ids=["16", "RGB"])
+def test_ids_in_other_formats_are_refused(root, ids):
+    for file in (root / "Annotations/480p/binary").iterdir():
+        Image.fromarray(ids).save(file)
+    with pytest.raises(SampleError, match=r"00001\.png"):
+        folder_sequences(root).sequences[0].label_map(1)
 
 
 def test_propagation_records_keyframes(root):
