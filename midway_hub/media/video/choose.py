@@ -14,7 +14,6 @@ from PIL import Image
 from midway_hub.media.deep_colour import has_deep_colour
 from midway_hub.media.finding import is_animation
 from midway_hub.media.tiff import is_tiff_stack
-from midway_hub.media.video.container import index_video
 from midway_hub.media.video.images import (
     AnimationReader,
     ImageFilesReader,
@@ -23,6 +22,7 @@ from midway_hub.media.video.images import (
     open_files,
 )
 from midway_hub.media.video.index_cache import cached_index
+from midway_hub.media.video.indexing import index_video
 from midway_hub.media.video.other_readers import DecordReader, TorchCodecReader
 from midway_hub.media.video.pyav_reader import PyAVReader
 from midway_hub.media.video.reader import FrameReader, VideoError, VideoIndex

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from midway_hub.media.video.container import FilterGraph
+from midway_hub.media.video.filters import FilterGraph
 from midway_hub.media.video.reader import (
     BT2020,
     DCI_P3,

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from midway_hub._utils.files.atomic import whole_file
-from midway_hub.media.video.container import index_video
+from midway_hub.media.video.indexing import index_video
 from midway_hub.media.video.reader import Packets, VideoIndex
 
 logger = logging.getLogger("midway_hub")

@@ -15,8 +15,9 @@ import numpy as np
 
 from midway_hub.media.alpha import composite, is_alpha
 from midway_hub.media.video.colour import alpha_graph, rgb_graph
-from midway_hub.media.video.container import ALPHA_DECODERS, FilterGraph, default_threads, open_container, unhidden, why
+from midway_hub.media.video.container import ALPHA_DECODERS, default_threads, open_container, unhidden, why
 from midway_hub.media.video.depth import as_float, as_uint8
+from midway_hub.media.video.filters import FilterGraph
 from midway_hub.media.video.nal_units import NalUnits
 from midway_hub.media.video.reader import ALPHA_FORMATS, NO_TIME, FrameReader, VideoError, VideoIndex, ticks
 from midway_hub.media.video.request import MAX_DELAY, Request

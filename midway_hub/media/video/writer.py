@@ -18,7 +18,7 @@ from av.video.reformatter import ColorRange, Colorspace, VideoReformatter
 
 from midway_hub._utils.files.atomic import whole_file
 from midway_hub._utils.threads import OrderedPool
-from midway_hub.media.video.container import FilterGraph
+from midway_hub.media.video.filters import FilterGraph
 from midway_hub.media.video.reader import VideoError
 from midway_hub.media.video.sound import Sound, encode_sound
 

@@ -13,8 +13,8 @@ from processes import fork_server
 from video_clips import numbers_of, write_clip
 
 from midway_hub.media.video import READERS, VideoError, available_readers, index_cache, open_video
-from midway_hub.media.video.container import index_video
 from midway_hub.media.video.index_cache import cached_index
+from midway_hub.media.video.indexing import index_video
 from midway_hub.training.data.settings import GapSettings
 from midway_hub.training.data.sources.videos import VideoSource
 from midway_hub.training.runs import pretraining

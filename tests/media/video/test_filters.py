@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from midway_hub.media.video import open_video
-from midway_hub.media.video.container import FilterGraph
+from midway_hub.media.video.filters import FilterGraph
 from midway_hub.media.video.writer import write_video
 
 
