@@ -127,14 +127,15 @@ def flow(
       midway-hub flow videos/ -o flow/ --format npy --bidirectional
     """
     from midway_hub._utils.validation import check_integer
-    from midway_hub.inference.core.inputs import first_frames, open_source
     from midway_hub.inference.core.models import get_estimator
+    from midway_hub.inference.core.pairs import first_frames
     from midway_hub.inference.core.stored_models import model_of_record
     from midway_hub.inference.flow.comparison import Comparison
     from midway_hub.inference.flow.drawing import FlowStyle
     from midway_hub.inference.flow.function import FlowOptions
     from midway_hub.inference.flow.writer import write_flow_pair, write_flow_video
     from midway_hub.jobs.records import read_record
+    from midway_hub.media.inputs import open_source
     from midway_hub.media.outputs import output_suffix
     from midway_hub.media.own_outputs import FLOW_RECORD
     from midway_hub.media.sources import PAIRS, find_clips

@@ -134,7 +134,6 @@ def segment(
       midway-hub segment clip.mp4 --examples labelled/ --save-head my_head
       midway-hub segment other.mp4 --head my_head
     """
-    from midway_hub.inference.core.inputs import open_source
     from midway_hub.inference.core.models import check_head_options, prepared_for, with_head
     from midway_hub.inference.core.stored_models import model_of_head, model_of_record
     from midway_hub.inference.masks.drawing import LabelStyle
@@ -142,6 +141,7 @@ def segment(
     from midway_hub.inference.masks.spacing import clip_keyframes
     from midway_hub.inference.masks.writer import write_label_image, write_label_video
     from midway_hub.jobs.segmentation import RECORD, run_segmentation_job
+    from midway_hub.media.inputs import open_source
     from midway_hub.media.outputs import output_suffix
     from midway_hub.media.sources import Source, find_clips
     from midway_hub.media.video.writer import VIDEO_ENDINGS

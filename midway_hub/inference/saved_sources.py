@@ -7,11 +7,11 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.core.saved_frames import thumbnail
 from midway_hub.inference.features.video_folders import JoinedClips, is_video_folder, open_videos
 from midway_hub.media.clip import Clip, FrameOrigin, Pixels, Reading
 from midway_hub.media.identity import InputFiles
+from midway_hub.media.inputs import open_clip
 from midway_hub.media.video.images import FOLDER_FPS
 
 MAX_DIFFERENCE = 3  # of 255, between the thumbnails of one frame from two decoders

@@ -15,13 +15,13 @@ from midway_hub.inference.actions.embedding import (
     check_window_length,
     split_windows,
 )
-from midway_hub.inference.core.inputs import cut_segment, open_frame_folder, open_source
 from midway_hub.inference.core.sizes import Size, short_side
 from midway_hub.inference.features.stages import Rows
 from midway_hub.jobs.embeddings import VECTORS, run_embedding_job
 from midway_hub.jobs.extractors import Extractor, Frames, Settings
 from midway_hub.jobs.job import JobResult, RunOptions
 from midway_hub.media.clip import ALL_FRAMES, Clip, Reading
+from midway_hub.media.inputs import cut_segment, open_frame_folder, open_source
 from midway_hub.media.sources import CLIPS, Inputs, Source, StrPath, find_clips
 from midway_hub.models.network import MidwayNetwork
 

@@ -10,11 +10,11 @@ import numpy as np
 from midway_hub._utils.files.reuse import IDENTITY
 from midway_hub.batching import CONSECUTIVE, Batcher, Pairing, check_batch
 from midway_hub.inference.core.array_files import FORMATS, Format
-from midway_hub.inference.core.inputs import open_source
 from midway_hub.inference.core.sizes import of_one_clip
 from midway_hub.inference.features.stages import Rows
 from midway_hub.jobs.provenance import reading_request
 from midway_hub.media.clip import Clip, Frame, Reading, VideoClip, size_of
+from midway_hub.media.inputs import open_source
 from midway_hub.media.sources import Source
 from midway_hub.media.video import READERS
 from midway_hub.models.network import MidwayNetwork

@@ -10,7 +10,6 @@ import numpy as np
 
 from midway_hub.batching import Pairing
 from midway_hub.inference.core.array_files import Format
-from midway_hub.inference.core.inputs import open_source
 from midway_hub.inference.features.folders import LATENTS, PAIR_TIMES
 from midway_hub.inference.features.stages import (
     FeatureOptions,
@@ -28,6 +27,7 @@ from midway_hub.jobs.file_job import names_a_file
 from midway_hub.jobs.job import JobResult, RunOptions
 from midway_hub.jobs.pair_spans import PairSpans
 from midway_hub.media.clip import Clip, Frame, Reading
+from midway_hub.media.inputs import open_source
 from midway_hub.media.sources import CLIPS, FILES, Inputs, Source, StrPath, find_clips
 from midway_hub.models.config import normalise_layers
 from midway_hub.models.network import MidwayNetwork, Network, OutputFormat

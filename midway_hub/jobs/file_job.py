@@ -17,7 +17,6 @@ from midway_hub._utils.files.names import name_with_suffix
 from midway_hub._utils.files.reuse import describe_mismatch
 from midway_hub._utils.files.scratch import remove_leftovers
 from midway_hub.inference.core.array_files import FORMATS, read_arrays
-from midway_hub.inference.core.inputs import open_source, with_shared_scales
 from midway_hub.inference.core.stored_models import StoredModel, model_of_files
 from midway_hub.jobs.extractors import Settings
 from midway_hub.jobs.job import Job, JobResult, Outputs, RunOptions, Task
@@ -32,6 +31,7 @@ from midway_hub.media.checksums import INPUT_CHECKSUM, read_checksum
 from midway_hub.media.clip import Reading
 from midway_hub.media.identity import DECODING_REVISION, InputFiles
 from midway_hub.media.image_clips import ImageClip
+from midway_hub.media.inputs import open_source, with_shared_scales
 from midway_hub.media.outputs import output_suffix
 from midway_hub.media.sources import Source, Sources, StrPath
 from midway_hub.migrations.result_folders import is_input_of_arrays, upgrade_array_request

@@ -15,7 +15,7 @@ from midway_hub._utils.files.json import read_json, write_json
 from midway_hub._utils.files.reuse import IDENTITY
 from midway_hub._utils.messages import some_of
 from midway_hub._utils.threads import map_in_threads
-from midway_hub.inference.core.inputs import first_frames, open_source
+from midway_hub.inference.core.pairs import first_frames
 from midway_hub.inference.flow.drawing import DEFAULT_LOOK, ColourScale, FlowStyle, common_scale
 from midway_hub.inference.flow.function import FlowOptions, FrameAfterGap, predict_clips
 from midway_hub.inference.flow.result import FlowResult
@@ -33,6 +33,7 @@ from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.finding import files_in
 from midway_hub.media.flow import FLOW_SUFFIXES
 from midway_hub.media.identity import InputFiles
+from midway_hub.media.inputs import open_source
 from midway_hub.media.outputs import PICTURE_SUFFIXES, folder_of_one_run
 from midway_hub.media.own_outputs import FLOW_RECORD
 from midway_hub.media.sources import Source

@@ -11,7 +11,6 @@ from typing import Any, Unpack
 from midway_hub._utils.files.backups import Backup
 from midway_hub._utils.files.names import relative_name
 from midway_hub._utils.files.reuse import IDENTITY
-from midway_hub.inference.core.inputs import open_source, with_shared_scales
 from midway_hub.inference.core.writer import joined_notes
 from midway_hub.inference.masks.drawing import DEFAULT_LOOK, Classes, LabelStyle
 from midway_hub.inference.masks.per_frame import SegmentOptions, caps_size
@@ -28,6 +27,7 @@ from midway_hub.jobs.records import LOOK, read_record
 from midway_hub.jobs.runner import run_job
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.identity import InputFiles
+from midway_hub.media.inputs import open_source, with_shared_scales
 from midway_hub.media.outputs import resumable_folder
 from midway_hub.media.sources import Source
 from midway_hub.migrations.result_folders import ignores_processor_size, upgrade_request

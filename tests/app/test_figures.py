@@ -10,7 +10,7 @@ import midway_hub as mh
 from midway_hub.app import figures
 from midway_hub.app.clips import Clip, VideoClip
 from midway_hub.app.figures import choose_moment, film_numbers
-from midway_hub.inference.core.inputs import open_clip
+from midway_hub.media.inputs import open_clip
 from midway_hub.media.video.writer import write_video
 
 pytestmark = pytest.mark.usefixtures("small_inputs")

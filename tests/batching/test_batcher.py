@@ -13,12 +13,12 @@ import midway_hub as mh
 from midway_hub.batching import Batcher, HostRows, Row, gather, mark_first, timing, upload
 from midway_hub.batching.batcher import _count_readers
 from midway_hub.batching.readers import read_in_order
-from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.core.models import get_estimator, get_model
 from midway_hub.inference.flow import function as flow
 from midway_hub.inference.masks.per_frame import SegmentOptions
 from midway_hub.inference.segmentation import function as segmentation
 from midway_hub.media.clip import Frame, FrameOrigin
+from midway_hub.media.inputs import open_clip
 from midway_hub.models.running.flow import FlowEstimator
 
 CPU = torch.device("cpu")

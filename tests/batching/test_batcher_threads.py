@@ -11,7 +11,7 @@ from video_clips import write_clip
 from midway_hub.batching import Batcher
 from midway_hub.batching.readers import read_in_order
 from midway_hub.batching.workers import parallel_map, with_workers
-from midway_hub.inference.core.inputs import open_clip
+from midway_hub.media.inputs import open_clip
 from midway_hub.media.video.pyav_reader import PyAVReader
 from midway_hub.models.processing.validation import need_finite
 

@@ -12,7 +12,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 import midway_hub as mh
 from midway_hub.batching.workers import interruptible, map_on_host, parallel_map, with_workers
-from midway_hub.inference.core.inputs import open_clip
+from midway_hub.media.inputs import open_clip
 from midway_hub.registry import FLOW_MODEL
 
 

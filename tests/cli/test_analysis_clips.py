@@ -9,7 +9,7 @@ from commands import run_cli
 from PIL import Image
 from tiny_networks import make_tiny_net
 
-from midway_hub.inference.core.inputs import read_one_pair
+from midway_hub.inference.core.pairs import read_one_pair
 from midway_hub.media.clip import Reading
 from midway_hub.media.video import open_video
 from midway_hub.models.processing import load_frame

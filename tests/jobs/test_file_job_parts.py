@@ -6,9 +6,9 @@ import pytest
 from commands import run_cli
 from video_clips import write_clip
 
-from midway_hub.inference.core import inputs
 from midway_hub.inference.core.array_files import read_arrays
 from midway_hub.jobs import receipt_store
+from midway_hub.media import inputs
 
 
 @pytest.fixture(autouse=True)

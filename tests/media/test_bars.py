@@ -10,9 +10,9 @@ from PIL import Image
 from tiny_networks import make_minimal_net
 
 import midway_hub as mh
-from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.masks.drawing import MOVING
 from midway_hub.media.bars import NO_BARS, Bars, bars_of, find_bars, without_bars
+from midway_hub.media.inputs import open_clip
 from midway_hub.media.video.writer import write_video
 from midway_hub.tracking.objects.prompts import in_picture, is_in_picture
 

@@ -6,8 +6,8 @@ from editing import black, fade_in, walking_man
 from tiny_networks import make_minimal_net
 
 import midway_hub as mh
-from midway_hub.inference.core.inputs import open_clip
 from midway_hub.media.edits import first_full_frame, is_blank
+from midway_hub.media.inputs import open_clip
 from midway_hub.media.video.writer import write_video
 
 FLOW = "midway_pico_flow_v3"

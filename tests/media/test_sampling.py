@@ -7,9 +7,9 @@ import pytest
 from PIL import Image
 from video_clips import number_of, numbered_frame, write_clip
 
-from midway_hub.inference.core.inputs import cut_segment, open_clip
 from midway_hub.inference.points.function import query_positions
 from midway_hub.media.clip import Reading
+from midway_hub.media.inputs import cut_segment, open_clip
 from midway_hub.media.video import open_video
 from midway_hub.media.video.pyav_reader import PyAVReader
 from midway_hub.media.video.timing import CAP_PROP_FPS, CAP_PROP_FRAME_COUNT, CAP_PROP_POS_MSEC

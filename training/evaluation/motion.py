@@ -10,11 +10,11 @@ import numpy as np
 import torch
 from PIL import Image
 
-from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.masks.drawing import overlay_moving
 from midway_hub.inference.moving.function import SectionSegmentation
 from midway_hub.inference.moving.options import MovingOptions
 from midway_hub.media.drawing import strip
+from midway_hub.media.inputs import open_clip
 from midway_hub.media.labels import IGNORE
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.moving.by_features import otsu_threshold

@@ -16,10 +16,10 @@ from typing import Any
 from midway_hub._utils.files.listing import is_hidden
 from midway_hub._utils.messages import shown, some_of
 from midway_hub._utils.urls import is_url, redact_urls
-from midway_hub.inference.core.inputs import STACK_AXES
 from midway_hub.media.clip_lists import ListedClip, clips_of_table, is_clip_list, read_clip_list
 from midway_hub.media.csv_numbers import Table, column_name
 from midway_hub.media.finding import kind_of
+from midway_hub.media.inputs import STACK_AXES
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.series import select_frames
 from midway_hub.media.sources import find_in_folder, missing_file

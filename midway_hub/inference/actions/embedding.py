@@ -17,9 +17,9 @@ from torch import Tensor
 from midway_hub.batching import Batcher, Marked, check_batch
 from midway_hub.inference.actions.collection import ClipEntry
 from midway_hub.inference.actions.descriptor import FrameDescriptor, describe, frame_features
-from midway_hub.inference.core.inputs import cut_segment, open_clip, open_frame_folder
 from midway_hub.inference.core.sizes import Size, of_one_clip, short_side
 from midway_hub.media.clip import Clip, Frame, Reading, size_of
+from midway_hub.media.inputs import cut_segment, open_clip, open_frame_folder
 from midway_hub.media.video import VideoError
 from midway_hub.models.layers.clip_pooling import join_sections
 from midway_hub.models.network import MidwayNetwork

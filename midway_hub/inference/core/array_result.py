@@ -17,11 +17,11 @@ from PIL import Image, ImageOps
 from midway_hub._utils.files.arrays import save_npy, save_npz
 from midway_hub._utils.files.atomic import need_folder
 from midway_hub.inference.core.feature_table import TABLES, FeatureTable
-from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.core.saved_frames import header_array, relative_names
 from midway_hub.media.clip import FrameOrigin, Reading
 from midway_hub.media.identity import InputFiles
 from midway_hub.media.image_clips import SingleImage
+from midway_hub.media.inputs import open_clip
 from midway_hub.models.provenance import LatentOrigin
 
 

@@ -6,8 +6,8 @@ import numpy as np
 
 from midway_hub._utils.progress import Progress
 from midway_hub.inference.core.collecting import reporter
-from midway_hub.inference.core.inputs import read_one_pair
 from midway_hub.inference.core.models import Device, Dtype, Model, model_for
+from midway_hub.inference.core.pairs import read_one_pair
 from midway_hub.inference.core.sizes import DEFAULT_SIDE, Size, of_one_clip, short_side
 from midway_hub.inference.correspondence.queries import query_patches
 from midway_hub.inference.correspondence.result import CorrespondenceResult

@@ -13,8 +13,8 @@ from midway_hub._utils.progress import Progress
 from midway_hub.batching import Batcher, Pairing
 from midway_hub.inference.core.array_result import ArrayResult, LatentLayout
 from midway_hub.inference.core.collecting import MemoryBudget, collect_results, collect_rows, reported, streams
-from midway_hub.inference.core.inputs import first_frames, is_one_pair, open_clip, open_pairs
 from midway_hub.inference.core.models import Device, Dtype, Model, model_for
+from midway_hub.inference.core.pairs import first_frames, is_one_pair, open_pairs
 from midway_hub.inference.core.sizes import FeatureSize, Size, feature_size, of_one_clip
 from midway_hub.inference.features.result import FeatureResult, with_first_colours
 from midway_hub.inference.features.stages import (
@@ -29,6 +29,7 @@ from midway_hub.inference.features.stages import (
 from midway_hub.inference.features.video_folders import JoinedClips, is_video_folder, open_videos
 from midway_hub.media.clip import Clip, Frame, Reading, size_of
 from midway_hub.media.image_clips import SingleImage
+from midway_hub.media.inputs import open_clip
 from midway_hub.models.config import normalise_layers
 from midway_hub.models.layers.recording import has_hooks
 from midway_hub.models.network import MidwayNetwork

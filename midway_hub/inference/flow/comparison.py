@@ -10,8 +10,8 @@ import numpy as np
 from PIL import Image
 
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub.inference.core.inputs import first_frames
 from midway_hub.inference.core.models import Estimator, is_network
+from midway_hub.inference.core.pairs import first_frames
 from midway_hub.inference.core.writer import Facts, joined_notes
 from midway_hub.inference.flow.drawing import ColourScale, common_scale
 from midway_hub.inference.flow.function import CHECKPOINT_OPTIONS, DEFAULT_OPTIONS, FlowOptions, predict

@@ -27,7 +27,6 @@ from midway_hub.inference.core.collecting import (
     total_memory,
     with_model_name,
 )
-from midway_hub.inference.core.inputs import is_one_pair, open_clip, open_pairs
 from midway_hub.inference.core.models import (
     Device,
     Dtype,
@@ -38,12 +37,14 @@ from midway_hub.inference.core.models import (
     is_network,
     model_name,
 )
+from midway_hub.inference.core.pairs import is_one_pair, open_pairs
 from midway_hub.inference.core.sizes import Size, check_size, of_one_clip, short_side
 from midway_hub.inference.flow.reliability import unreliable_pairs
 from midway_hub.inference.flow.result import FlowResult
 from midway_hub.media.arrays import pixels_from_array
 from midway_hub.media.bars import cropped, find_bars, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, Reading, as_pixels, size_of
+from midway_hub.media.inputs import open_clip
 from midway_hub.models.heads.flow import Tile
 from midway_hub.models.layers.flow import occluded
 from midway_hub.models.processing import IMAGENET, load_frame

@@ -21,7 +21,6 @@ from midway_hub._utils.iterators import with_keys
 from midway_hub._utils.memory import release_free_memory
 from midway_hub._utils.transfer import to_device
 from midway_hub.batching import Batcher, HostRows, Marked, mark_first, upload
-from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.core.sizes import of_one_clip
 from midway_hub.inference.masks.flow_steps import FlowStep, flow_steps, flows_of, reduced_size
 from midway_hub.inference.masks.per_frame import (
@@ -34,6 +33,7 @@ from midway_hub.inference.masks.per_frame import (
 from midway_hub.inference.masks.spacing import keyframe_interval
 from midway_hub.media.clip import Frame, size_of
 from midway_hub.media.edits import Opening
+from midway_hub.media.inputs import open_clip
 from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.flow import constant, inverted, resize_flow, resized, warp
 from midway_hub.models.network import MidwayNetwork

@@ -9,9 +9,9 @@ from torch import Tensor
 
 from midway_hub._utils.transfer import to_device
 from midway_hub.batching import Batcher, mark_first
-from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.masks.flow_steps import flow_steps, flows_of
 from midway_hub.media.clip import size_of
+from midway_hub.media.inputs import open_clip
 from midway_hub.models.layers.flow import inverted, resize_flow, resized, warp
 from midway_hub.registry import FIRST_RELEASE, Release
 

@@ -19,7 +19,6 @@ from midway_hub.batching import Batcher
 from midway_hub.batching.workers import map_on_host, with_workers
 from midway_hub.hub.weight_files import is_segmenter, segmenter_folder
 from midway_hub.inference.core.collecting import collect_results, reported, reporter, streams
-from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.core.model_cache import warn_caller
 from midway_hub.inference.core.models import Device, Dtype, Estimator, Model, get_estimator, is_network, model_for
 from midway_hub.inference.core.sizes import Size, check_size, short_side
@@ -33,6 +32,7 @@ from midway_hub.inference.moving.segmenter import SegmenterClip
 from midway_hub.media.bars import uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.edits import first_full_frame
+from midway_hub.media.inputs import open_clip
 from midway_hub.models.motion_segmenter import MotionSegmenter
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.running.auxiliary import auxiliary_of

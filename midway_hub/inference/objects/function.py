@@ -16,7 +16,6 @@ from midway_hub._utils.iterators import with_keys
 from midway_hub._utils.progress import Progress
 from midway_hub.batching import Batcher, check_batch
 from midway_hub.inference.core.collecting import collect_results, reported, reporter, streams, with_model_name
-from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.core.models import Device, Dtype, Model, model_for, model_name
 from midway_hub.inference.core.sizes import Size, of_one_clip, short_side
 from midway_hub.inference.masks.drawing import Objects
@@ -37,6 +36,7 @@ from midway_hub.media.clip import (
     with_frames,
 )
 from midway_hub.media.edits import warn_if_blank
+from midway_hub.media.inputs import open_clip
 from midway_hub.media.transitions import warning_of_transitions
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.running.auxiliary import auxiliary_of

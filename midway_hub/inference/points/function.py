@@ -14,7 +14,6 @@ from midway_hub._utils.progress import Progress
 from midway_hub.batching import Batcher, check_batch
 from midway_hub.batching.workers import with_workers
 from midway_hub.inference.core.collecting import collect_results, reported, streams, with_model_name
-from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.core.models import Device, Dtype, Model, get_model, model_for, model_name, prepared_for
 from midway_hub.inference.core.sizes import Size, short_side
 from midway_hub.inference.points.queries import query_points, spread_points
@@ -22,6 +21,7 @@ from midway_hub.inference.points.result import TrackResult
 from midway_hub.media.bars import Bars, WithOpening, bars_of, has_bars, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, FrameSequence, Reading, VideoClip, with_frames
 from midway_hub.media.edits import first_full_frame, warn_if_blank
+from midway_hub.media.inputs import open_clip
 from midway_hub.media.transitions import warning_of_transitions
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FLOW_MODEL

@@ -10,7 +10,6 @@ from midway_hub._utils.progress import Progress
 from midway_hub.batching import Batcher
 from midway_hub.batching.workers import map_with_workers, with_workers
 from midway_hub.inference.core.collecting import collect_results, reported, streams, with_model_name
-from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.core.models import (
     Device,
     Dtype,
@@ -31,6 +30,7 @@ from midway_hub.inference.masks.spacing import clip_keyframes
 from midway_hub.media.bars import CroppedImages, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.image_clips import SingleImage
+from midway_hub.media.inputs import open_clip
 from midway_hub.media.sources import StrPath
 from midway_hub.models.heads.class_sets import OTHER, ClassSelection, ClassSet, ListedClasses
 from midway_hub.models.network import MidwayNetwork

@@ -13,7 +13,7 @@ import midway_hub as mh
 from midway_hub.inference.actions.classifier import ClipClassifier
 from midway_hub.inference.actions.embedding import sample_frames, split_windows
 from midway_hub.inference.actions.ridge import RidgeFit
-from midway_hub.inference.core.inputs import cut_segment, open_clip
+from midway_hub.media.inputs import cut_segment, open_clip
 from midway_hub.media.video import VideoError
 from midway_hub.media.video.writer import write_video
 

@@ -8,11 +8,12 @@ from PIL import Image
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork, open_video
-from midway_hub.inference.core.inputs import first_frames, open_clip
+from midway_hub.inference.core.pairs import first_frames
 from midway_hub.inference.flow.drawing import FlowStyle
 from midway_hub.inference.flow.function import estimate_flow
 from midway_hub.inference.flow.reliability import unexplained_share, unreliable_pairs
 from midway_hub.inference.flow.writer import write_flow_video
+from midway_hub.media.inputs import open_clip
 from midway_hub.media.samples import sample_clip
 from midway_hub.models.running.flow_baselines import make_peer
 

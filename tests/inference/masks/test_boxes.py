@@ -7,8 +7,8 @@ from disc_clips import disc_frames
 from PIL import Image
 
 import midway_hub as mh
-from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.masks.drawing import Objects
+from midway_hub.media.inputs import open_clip
 from midway_hub.media.video.writer import write_video
 from midway_hub.segmentation.labels.rle import coco_runs, decode_coco, encode_coco
 

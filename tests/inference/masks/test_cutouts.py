@@ -12,8 +12,8 @@ from PIL import Image
 from tiny_networks import make_minimal_net
 
 import midway_hub as mh
-from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.masks.drawing import Classes, Objects
+from midway_hub.media.inputs import open_clip
 from midway_hub.media.video.writer import write_video
 
 FRAMES, LABELS = disc_frames([{1: (30, 30), 3: (100, 60)}, {3: (104, 60)}, {3: (108, 60)}])

@@ -11,8 +11,8 @@ from commands import run_cli
 from PIL import Image, ImageCms
 
 import midway_hub as mh
-from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.masks.drawing import Objects
+from midway_hub.media.inputs import open_clip
 
 COLOUR = (90, 170, 80)
 FPS = 10

@@ -8,9 +8,9 @@ from disc_clips import disc_frames, overlap
 from PIL import Image
 
 import midway_hub as mh
-from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.objects.function import PropagateOptions, propagate_mask
 from midway_hub.inference.objects.prompts import schedule_prompts
+from midway_hub.media.inputs import open_clip
 from midway_hub.media.video.writer import write_video
 from midway_hub.tracking.objects.protocols import PROTOCOLS, FrameSize
 

@@ -9,7 +9,8 @@ import torch
 from PIL import Image
 
 import midway_hub as mh
-from midway_hub.inference.core.inputs import open_clip, open_pairs
+from midway_hub.inference.core.pairs import open_pairs
+from midway_hub.media.inputs import open_clip
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.video import VideoError, open_video
 from midway_hub.models.processing import load_frame

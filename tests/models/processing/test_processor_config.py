@@ -21,8 +21,8 @@ from midway_hub.app.clips import VideoClip
 from midway_hub.app.demo import run_demo
 from midway_hub.app.figures import features, flow_from_heatmaps
 from midway_hub.checkpoints.verify import describe_network
-from midway_hub.inference.core.inputs import open_clip
 from midway_hub.jobs.features import extract_features
+from midway_hub.media.inputs import open_clip
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD, bundled_folder, get_entry

@@ -7,7 +7,7 @@ from disc_clips import texture
 
 from midway_hub import MidwayNetwork
 from midway_hub.batching import Batcher
-from midway_hub.inference.core.inputs import open_clip
+from midway_hub.media.inputs import open_clip
 from midway_hub.registry import FLOW_MODEL
 from midway_hub.tracking.objects.flow import ObjectFlow
 from midway_hub.tracking.regions import Window, as_image

@@ -6,8 +6,8 @@ import pytest
 from extraction import make_video
 from full_disk import file_size_limit
 
-from midway_hub.inference.core.inputs import open_clip
 from midway_hub.media.clip_lists import PROBED_LINES, read_clip_list
+from midway_hub.media.inputs import open_clip
 
 
 def test_change_of_size_is_named(tmp_path, caplog):

@@ -10,8 +10,8 @@ from video_clips import number_of, numbered_frame, write_clip
 
 from midway_hub.inference.actions.collection import ClipEntry, read_collection
 from midway_hub.inference.actions.embedding import read_windows
-from midway_hub.inference.core.inputs import cut_segment, open_clip
 from midway_hub.media.clip import Reading
+from midway_hub.media.inputs import cut_segment, open_clip
 from midway_hub.models.processing.video_processor import MidwayVideoProcessor
 
 RATE = 60

@@ -11,9 +11,10 @@ from PIL import Image, ImageSequence
 from tiny_networks import make_tiny_net
 
 import midway_hub as mh
-from midway_hub.inference.core.inputs import open_clip, open_pairs
+from midway_hub.inference.core.pairs import open_pairs
 from midway_hub.inference.points.queries import query_points
 from midway_hub.media.clip import Reading
+from midway_hub.media.inputs import open_clip
 from midway_hub.media.labels import class_legend
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.outputs import FlowOutput

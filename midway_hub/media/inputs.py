@@ -23,16 +23,9 @@ from torch import Tensor
 
 from midway_hub._utils.files.listing import is_hidden
 from midway_hub._utils.messages import some_of
-from midway_hub.batching import CONSECUTIVE, Pairing
 from midway_hub.media.alpha import is_alpha
 from midway_hub.media.arrays import is_grey_stack
-from midway_hub.media.clip import (
-    ALL_FRAMES,
-    Clip,
-    Frame,
-    Reading,
-    VideoClip,
-)
+from midway_hub.media.clip import ALL_FRAMES, Clip, Reading, VideoClip
 from midway_hub.media.finding import files_in, kind_of
 from midway_hub.media.image_clips import ImageClip, ImageStream, SingleImage, file_content, local_path, snapshot
 from midway_hub.media.natural_order import natural_path_key
@@ -40,9 +33,7 @@ from midway_hub.media.sampling import sampled
 from midway_hub.media.series import select_frames
 from midway_hub.media.sources import Source, find_clips
 from midway_hub.media.video import FrameReader, VideoError, open_images, open_video
-from midway_hub.media.video.depth import (
-    Range,
-)
+from midway_hub.media.video.depth import Range
 from midway_hub.media.video.images import ImageFilesReader, numbered_pictures
 from midway_hub.media.video.reader import FrameValueError
 from midway_hub.media.video.timing import (
@@ -108,7 +99,7 @@ def open_clip(source: Any, reading: Reading = ALL_FRAMES, *, stream: bool = Fals
         raise ValueError(f"expected an image or one clip, got shape {tuple(source.shape)}; pass clips one by one")
     if isinstance(source, np.ndarray | Tensor) and source.ndim == STACK_AXES:
         _check_time_axis(source)
-    if isinstance(source, np.ndarray | Tensor | Image.Image) and not _is_several(source):
+    if isinstance(source, np.ndarray | Tensor | Image.Image) and not is_several(source):
         return SingleImage(source, reading)
     if isinstance(source, Mapping | set) or not (isinstance(source, Iterable) or hasattr(source, "__getitem__")):
         raise TypeError(
@@ -119,7 +110,7 @@ def open_clip(source: Any, reading: Reading = ALL_FRAMES, *, stream: bool = Fals
     numbered: Iterator[tuple[int, Any]] = zip(count(reading.start, reading.every), selected, strict=False)
     if reading.sample_fps is not None:
         numbered = sampled(numbered, timing.time, reading.sample_fps)
-    if not _is_several(source):
+    if not is_several(source):
         numbered = ((number, snapshot(image, reading)) for number, image in numbered)
         if stream and not hasattr(source, "__len__"):
             return ImageStream(numbered, reading, timing)
@@ -207,94 +198,6 @@ def _is_trimmed(clip: Clip, duration: float, start: float, end: float) -> bool:
     return is_named or abs(duration - length) <= min(TIME_TOLERANCE, LENGTH_TOLERANCE * length)
 
 
-def open_pairs(
-    source: Any,
-    target: Any,
-    reading: Reading = ALL_FRAMES,
-    *,
-    task: str,
-    stream: bool = False,
-    pairing: Pairing = CONSECUTIVE,
-) -> tuple[Clip, Iterable[Iterable[Frame]]]:
-    """Open the input of a task on pairs of frames: a clip, two images, or two batches of images.
-
-    Args:
-        source: As for `midway_hub.flow`.
-        target: As for `midway_hub.flow`.
-        reading: Which frames are read, and how.
-        task: The name of the function, for error messages.
-        stream: As for `open_clip`.
-        pairing: Which frames of a clip form pairs.
-
-    Returns:
-        The first frames of all pairs; and the sequences whose frames `pairing` pairs up.
-
-    Raises:
-        ValueError: There is no pair, or the batches differ in length; and as `open_clip`.
-    """
-    if target is None:
-        clip = open_clip(source, reading, stream=stream)
-        if isinstance(clip, SingleImage):
-            advice = ", or give a stack of grey frames a channel axis" if getattr(source, "ndim", 0) == 3 else ""
-            raise ValueError(f"{task} needs two images or a video, got one image; call {task}(first, second){advice}")
-        return first_frames(clip, task, pairing), [pairing.read(clip)]
-
-    for name in ("every", "sample_fps", "start", "end", "skip_broken"):
-        if getattr(reading, name) != getattr(ALL_FRAMES, name):
-            raise ValueError(f"{name}={getattr(reading, name)!r} applies to clips, but pairs were given; leave it out")
-    sources, targets = (list(each) if _is_several(each) else [each] for each in (source, target))
-    if len(sources) != len(targets) or not sources:
-        raise ValueError(f"{task} needs one target per source image, got {len(targets)} for {len(sources)}")
-
-    # One clip, so that both sides are stretched alike
-    both = ImageClip(dict(enumerate([*sources, *targets])), reading)
-    firsts = both.part(slice(len(sources)))
-    return firsts, zip(firsts, both.part(slice(len(sources), None)), strict=True)
-
-
-def read_one_pair(source: Any, target: Any, pair: Sequence[int] | None, reading: Reading) -> list[Frame]:
-    """Read two images, or the two frames of a clip that `pair` numbers; by default its first two.
-
-    Raises:
-        ValueError: The clip has no such frames, or `pair` is given beside two images; and as `open_clip`.
-    """
-    if target is not None and (pair is not None or _is_several(source) or _is_several(target)):
-        raise ValueError(f"pass either two single images, or one clip and pair=; got a target and pair={pair!r}")
-    numbers = np.asarray((0, 1) if pair is None else pair)
-    with open_clip(source if target is None else [source, target], reading) as clip:
-        if numbers.shape != (PAIR,) or numbers.dtype.kind not in "iu" or not np.isin(numbers, clip.numbers).all():
-            raise ValueError(
-                f"pair must be two frame numbers, got {numbers.tolist()} for an input of {clip.count} frame(s); to "
-                "compare two images, pass both"
-            )
-        return [clip.frame(clip.numbers.index(number), clip.read([number])[0]) for number in numbers.tolist()]
-
-
-def is_one_pair(source: Any, target: Any) -> bool:
-    """Return whether the arguments of `open_pairs` are two images, whose result has no time axis."""
-    return target is not None and not _is_several(source)
-
-
-def first_frames(clip: Clip, task: str, pairing: Pairing = CONSECUTIVE) -> Clip:
-    """Return the first frames of all pairs; a ValueError refuses a clip that has no pair."""
-    firsts = pairing.sources(clip)
-    if firsts.count != 0:
-        return firsts
-
-    clip.close()
-    name = clip.files[0] if clip.files else "the clip"
-    if clip.sample_fps is not None:
-        raise ValueError(
-            f"{name} has too few frames: {task} needs {pairing.offset + 1}, got {clip.count} with "
-            f"sample_fps={clip.sample_fps:g} (--sample-fps); use a higher rate"
-        )
-    if pairing != CONSECUTIVE:
-        gap = pairing.offset * clip.every
-        raise ValueError(f"{name} has too few frames: {task} needs two that are {gap} apart; use a smaller gap")
-    stride = f" with every={clip.every} (--every {clip.every}); use a smaller value" if clip.every > 1 else ""
-    raise ValueError(f"{name} has too few frames: {task} needs two, got one{stride}")
-
-
 def _check_time_axis(frames: np.ndarray | Tensor) -> None:
     """Refuse a stack of frames that is (C, T, H, W), as video models take it."""
     shape = tuple(frames.shape)
@@ -311,7 +214,7 @@ def _check_time_axis(frames: np.ndarray | Tensor) -> None:
             raise ValueError(f"expected a clip {expected}, but the fourth channel of {shape} is not alpha. {advice}")
 
 
-def _is_several(source: Any) -> bool:
+def is_several(source: Any) -> bool:
     """Return whether a source is a list or a stack of images."""
     if isinstance(source, np.ndarray | Tensor):
         return source.ndim >= STACK_AXES or is_grey_stack(source)
