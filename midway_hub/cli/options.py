@@ -162,6 +162,14 @@ SampleFps = Annotated[
         rich_help_panel=INPUT_PANEL,
     ),
 ]
+FrameRate = Annotated[
+    float | None,
+    Option(
+        help="Frames per second of folders of frames and TIFF stacks, which have no times. Videos keep their own.",
+        metavar="RATE",
+        rich_help_panel=INPUT_PANEL,
+    ),
+]
 Start = Annotated[int, Option(help="Number of the first frame, from 0.", rich_help_panel=INPUT_PANEL)]
 End = Annotated[
     int | None, Option(help="Stop before this frame.", show_default="the video's end", rich_help_panel=INPUT_PANEL)
@@ -246,6 +254,7 @@ class Frames:
 
     every: Every = 1
     sample_fps: SampleFps = None
+    frame_rate: FrameRate = None
     reader: Reader = "auto"
     stretch: Stretch = False
 

@@ -28,8 +28,8 @@ def as_saved_result(stored: Mapping[str, np.ndarray]) -> tuple[dict[str, np.ndar
         "reading": {"stretch": stretch},
         "checksum": metadata.get(INPUT_CHECKSUM),
     }
-    if "sample_fps" in metadata:
-        header["reading"] |= {name: load_json(metadata[name]) for name in ("sample_fps", "start") if name in metadata}
+    options = ("frame_rate", "sample_fps", "start") if "sample_fps" in metadata else ("frame_rate",)
+    header["reading"] |= {name: load_json(metadata[name]) for name in options if name in metadata}
 
     arrays = {}
     if levels := levels_of(stored):

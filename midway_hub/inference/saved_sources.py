@@ -46,7 +46,7 @@ def frames_of(record: Record, source: Any, *, collection: bool = False) -> Clip:
 
 def _open(record: Record, source: Any, *, collection: bool) -> Clip:
     """Read a source as the task did. The result of one frame also takes that frame alone."""
-    reading = Reading(**record.get("reading", {}))
+    reading = Reading(**{"frame_rate": FOLDER_FPS, **record.get("reading", {})})
     if is_video_folder(source):
         return JoinedClips(open_videos(source, reading))
     try:
@@ -114,7 +114,8 @@ class _MissingFrames(Clip):
         self._frames = record["frames"]
         self.numbers = range(len(self._frames))
         self._reading = Reading(**record.get("reading", {}))
-        self._times = record.get("times") or [frame / FOLDER_FPS for frame in self._frames]
+        times = np.array(_column(record, "times"), dtype=np.float64)
+        self._times = np.where(np.isnan(times), np.divide(self._frames, FOLDER_FPS), times).tolist()
         self._files = [Path(name) if name else None for name in _column(record, "files")]
         self._stems = _column(record, "stems")
 

@@ -11,10 +11,12 @@ from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub._utils.version import __version__
 from midway_hub.inference.core.array_files import FileFormat, Spool
 from midway_hub.inference.core.stored_models import name_to_store
+from midway_hub.inference.features.folders import PAIR_TIMES
 from midway_hub.jobs.extractors import Extractor, Frames, Settings
 from midway_hub.jobs.file_job import FileJob, FileTask
 from midway_hub.jobs.job import Finish, Outcome, Report, Written
 from midway_hub.jobs.pipeline import batched_outcomes
+from midway_hub.media.inputs import check_times
 from midway_hub.media.sources import Sources, StrPath
 from midway_hub.models.processing.validation import need_finite
 
@@ -32,6 +34,7 @@ class ArrayJob(FileJob):
         overwrite: bool,
         root: Path | None = None,
     ) -> None:
+        check_times(sources.items, settings.reading)
         super().__init__(extractor.request, settings, sources, output, overwrite=overwrite, root=root)
         self._extractor = extractor
         self.smaller_with = extractor.smaller_with
@@ -58,7 +61,8 @@ class ArrayJob(FileJob):
             spool = cleanup.enter_context(Spool(self.folder))
             for rows in self._extractor.rows(frames, results):
                 for name, values in rows.items():
-                    need_finite(values, name, where=f" in row {done}")
+                    if name not in ("timestamps", PAIR_TIMES):
+                        need_finite(values, name, where=f" in row {done}")
                     spool.append(name, values)
                 done += 1
                 report(done=done, total=total)

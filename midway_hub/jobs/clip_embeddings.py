@@ -9,6 +9,7 @@ import numpy as np
 
 from midway_hub.inference.actions.descriptor import DESCRIPTOR
 from midway_hub.inference.actions.embedding import (
+    WINDOW,
     ClipEncoder,
     Part,
     check_window,
@@ -21,7 +22,7 @@ from midway_hub.jobs.embeddings import VECTORS, run_embedding_job
 from midway_hub.jobs.extractors import Extractor, Frames, Settings
 from midway_hub.jobs.job import JobResult, RunOptions
 from midway_hub.media.clip import ALL_FRAMES, Clip, Reading
-from midway_hub.media.inputs import cut_segment, open_frame_folder, open_source
+from midway_hub.media.inputs import check_times, cut_segment, open_frame_folder, open_source
 from midway_hub.media.sources import CLIPS, Inputs, Source, StrPath, find_clips
 from midway_hub.models.network import MidwayNetwork
 
@@ -57,6 +58,7 @@ def extract_clip_embeddings(
         raise ValueError(f"part must be one of {', '.join(get_args(Part))}, got {part!r}")
     check_window(window)
     sources = find_clips(inputs, CLIPS, for_table=True)
+    check_times(sources.items, reading, WINDOW if window else "")
     return run_embedding_job(
         _ClipExtractor(ClipEncoder(net, size, batch), window, part),
         Settings(net, reading, batch, net.image_processor, "safetensors"),

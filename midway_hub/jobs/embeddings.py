@@ -25,12 +25,12 @@ from midway_hub.jobs.features import FeatureExtractor
 from midway_hub.jobs.file_job import model_of_folder, output_of
 from midway_hub.jobs.job import JobResult, RunOptions
 from midway_hub.jobs.merging import PARTS_SUFFIX, STATE, merge_outputs
-from midway_hub.jobs.provenance import as_metadata
+from midway_hub.jobs.provenance import as_metadata, without_default_rate
 from midway_hub.jobs.records import OutputExistsError
 from midway_hub.media.checksums import BLANK, CHECKSUM
-from midway_hub.media.clip import ALL_FRAMES, Reading
+from midway_hub.media.clip import ALL_FRAMES, Clip, Reading
 from midway_hub.media.sources import CLIPS, FILES, Inputs, Source, Sources, StrPath, find_clips
-from midway_hub.media.video.images import numbered_pictures
+from midway_hub.media.video.images import FOLDER_FPS, numbered_pictures
 from midway_hub.media.video.timing import IMAGE_TIMING
 from midway_hub.migrations.result_folders import predates_checksums, table_keys
 from midway_hub.models.network import MidwayNetwork
@@ -82,7 +82,7 @@ def extract_embeddings(
     settings = Settings(net, reading, batch, feature_processor(net, size, stored), "safetensors")
     sources, frames = _select_images(find_clips(inputs, for_table=True), reading)
     return run_embedding_job(
-        FeatureExtractor(settings, FeatureOptions(keep=(VECTORS,))),
+        _FrameExtractor(settings, FeatureOptions(keep=(VECTORS,))),
         settings,
         sources,
         Path(output),
@@ -90,6 +90,13 @@ def extract_embeddings(
         overwrite=overwrite,
         **running,
     )
+
+
+class _FrameExtractor(FeatureExtractor):
+    """The `Extractor` of embeddings, whose times are those of `midway_hub.embed` also for frames without a rate."""
+
+    def open(self, source: Source, reading: Reading) -> Clip:
+        return super().open(source, replace(reading, frame_rate=reading.frame_rate or FOLDER_FPS))
 
 
 def _select_images(sources: Sources, reading: Reading) -> tuple[Sources, Sequence[int] | None]:
@@ -101,7 +108,8 @@ def _select_images(sources: Sources, reading: Reading) -> tuple[Sources, Sequenc
     listed = sources.as_listed
     if any(source.kind != "image" for source in listed):
         return sources, None
-    numbers = reading.select(len(listed), "the list of images")
+    timing = reading.timing("the list of images") if len(listed) > 1 else IMAGE_TIMING
+    numbers = reading.select(len(listed), "the list of images", timing.time)
     if len(numbers) == len(listed):
         return sources, numbers if _are_frames([source.paths[0] for source in listed]) else None
     chosen = tuple(listed[number] for number in numbers)
@@ -172,6 +180,7 @@ def run_embedding_job(
     result = job.run(**running)
 
     rows = sources.as_listed or sources.items
+    frame_rate = settings.reading.frame_rate or FOLDER_FPS
 
     def write(path: Path, outputs: Mapping[str, Path], state: Mapping[str, str]) -> None:
         if not overwrite and (lost := _rows_not_rebuilt(table, job)):
@@ -179,9 +188,8 @@ def run_embedding_job(
                 f"{table} stays as it is, since it has the only copy of its rows for {some_of(lost)}, which can no "
                 f"longer be read in full; restore these files, {ADVICE}"
             )
-        _write_table(
-            path, outputs, as_metadata(job.request) | dict(state), sources=rows, frames=frames, folder=table.parent
-        )
+        metadata = as_metadata(job.request) | dict(state)
+        _write_table(path, outputs, metadata, sources=rows, frames=frames, frame_rate=frame_rate, folder=table.parent)
 
     label = repr([(source.name, _names_of(source, table.parent)[1]) for source in rows])
     label += "" if frames is None else repr(frames)
@@ -211,7 +219,7 @@ def _what_would_be_lost(table: Path, job: ArrayJob, sources: Sources) -> str:
         return f"it has the further columns {some_of(added)}"
 
     # A row can be rebuilt from its part, or from the same input with the same request
-    is_same_request = not describe_mismatch(request, job.request)
+    is_same_request = not describe_mismatch(without_default_rate(request), without_default_rate(job.request))
     names = {source: _names_of(source, table.parent) for source in sources.items}
     known = table_keys((*names[source], _as_text(str(source))) for source in names if is_same_request)
     others = [row.get("file", "") for row in inputs if (row.get("file"), row.get("path")) not in known]
@@ -265,6 +273,7 @@ def _write_table(
     *,
     sources: Sequence[Source],
     frames: Sequence[int] | None,
+    frame_rate: float,
     folder: Path,
 ) -> None:
     """Write the Parquet file of a table in a folder, as a `WriteTable` does. Only one row group is in memory."""
@@ -276,7 +285,7 @@ def _write_table(
         arrays = read_arrays(outputs[source.name], lambda _: True)
         if frames is not None:
             arrays["frame_indices"] = np.array([frames[position]], dtype=np.int64)
-            arrays["timestamps"] = np.array([IMAGE_TIMING.time(frames[position])]).round(9)  # as in `origins`
+            arrays["timestamps"] = np.array([frames[position] / frame_rate]).round(9)  # as in `origins`
         if has_parts:
             for name, seconds in zip(PART_COLUMNS, source.seconds or WHOLE_VIDEO, strict=True):
                 arrays[name] = np.full(len(arrays[VECTORS]), seconds, np.float64)

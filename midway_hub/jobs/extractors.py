@@ -13,7 +13,7 @@ from midway_hub.inference.core.array_files import FORMATS, Format
 from midway_hub.inference.core.sizes import of_one_clip
 from midway_hub.inference.features.stages import Rows
 from midway_hub.jobs.provenance import reading_request
-from midway_hub.media.clip import Clip, Frame, Reading, VideoClip, size_of
+from midway_hub.media.clip import Clip, Frame, Reading, size_of
 from midway_hub.media.inputs import open_source
 from midway_hub.media.sources import Source
 from midway_hub.media.video import READERS
@@ -75,7 +75,7 @@ class Frames:
     Attributes:
         clip: The open clip.
         numbers: (T,) int64, of the frames in the video.
-        timestamps: (T,) float64, their times in seconds since frame 0; 0 for images.
+        timestamps: (T,) float64, their times in seconds since frame 0; 0 for images, and NaN for a clip without times.
         frame_size: (height, width) in pixels of the first frame, once it was read.
     """
 
@@ -85,7 +85,8 @@ class Frames:
         if source.kind == "video" and settings.apart is not None:
             self.clip = self.clip.part(slice(None, None, max(1, round(settings.apart * self.clip.fps))))
         self.numbers = np.array(self.clip.numbers, dtype=np.int64)
-        self.timestamps = self.clip.timestamps if isinstance(self.clip, VideoClip) else np.zeros(len(self))
+        unknown = np.nan if source.kind == "video" else 0.0
+        self.timestamps = self.clip.timestamps if self.clip.has_times else np.full(len(self), unknown)
 
     def __len__(self) -> int:
         return len(self.numbers)

@@ -49,6 +49,7 @@ def extract_features(
     gap: int | None = None,
     every: int = 1,
     sample_fps: float | None = None,
+    frame_rate: float | None = None,
     start: int = 0,
     end: int | None = None,
     batch: int | None = None,
@@ -86,6 +87,7 @@ def extract_features(
         gap: With `motion`, as for `extract_motion`.
         every: Keep every k-th frame of a clip.
         sample_fps: Instead of `every`, keep the frames that are nearest to so many regular times per second.
+        frame_rate: Frames per second of folders of frames and TIFF stacks. Without it, their stored times are NaN.
         start: Number of the first frame of a clip.
         end: Number of the frame before which a clip stops.
         batch: Frames per forward pass; default: as many as suit the device.
@@ -121,10 +123,10 @@ def extract_features(
             "use safetensors or npz"
         )
 
-    reading = Reading(every, start, end, reader, stretch, sample_fps=sample_fps)
+    reading = Reading(every, start, end, reader, stretch, sample_fps=sample_fps, frame_rate=frame_rate)
     settings = Settings(net, reading, batch, processor or feature_processor(net, None), format)
     options = FeatureOptions(tuple(name for name in KEEPABLE if name in keep), wanted, network, output_format)
-    job = _Motion(settings, gap, options) if motion else FeatureExtractor(settings, options)
+    job = MotionExtractor(settings, gap, options) if motion else FeatureExtractor(settings, options)
     sources = find_clips(inputs, CLIPS if motion else FILES, parts=True)
     return FeatureJob(job, settings, sources, output, overwrite=overwrite).run(**running)
 
@@ -137,6 +139,7 @@ def extract_motion(
     gap: int | None = None,
     every: int = 1,
     sample_fps: float | None = None,
+    frame_rate: float | None = None,
     start: int = 0,
     end: int | None = None,
     batch: int | None = None,
@@ -162,6 +165,7 @@ def extract_motion(
         every: Start a pair in every k-th frame of a clip.
         sample_fps: Instead of `every`, use the frames that are nearest to so many regular times per second. `gap`
             then counts these.
+        frame_rate: Frames per second of folders of frames and TIFF stacks. Without it, their stored times are NaN.
         start: Number of the first frame of a clip.
         end: Number of the frame before which a clip stops.
         batch: Frames per forward pass; default: as many as suit the device.
@@ -181,9 +185,9 @@ def extract_motion(
         OutputExistsError: The folder has outputs that were made with other settings; raised before any work.
         StorageError: An output cannot be written, as on a full disk.
     """
-    reading = Reading(every, start, end, reader, stretch, sample_fps=sample_fps)
+    reading = Reading(every, start, end, reader, stretch, sample_fps=sample_fps, frame_rate=frame_rate)
     settings = Settings(net, reading, batch, processor or feature_processor(net, None), format)
-    job = _Motion(settings, gap)
+    job = MotionExtractor(settings, gap)
     sources = find_clips(inputs, CLIPS, parts=True)
     return FeatureJob(job, settings, sources, output, overwrite=overwrite).run(**running)
 
@@ -218,7 +222,7 @@ class FeatureExtractor(Extractor):
             yield _stored(features, self.settings) | _frame_columns(frames, position)
 
 
-class _Motion(Extractor):
+class MotionExtractor(Extractor):
     """The `Extractor` of motion latents, and of the `features` of the frames in which their pairs start."""
 
     def __init__(self, settings: Settings, gap: int | None, features: FeatureOptions | None = None) -> None:

@@ -12,10 +12,12 @@ from midway_hub._utils.messages import some_of
 from midway_hub.inference.core.stored_models import name_to_store
 from midway_hub.jobs.disk_forecast import SAMPLE_FPS
 from midway_hub.jobs.job import Job, Task
+from midway_hub.jobs.provenance import without_default_rate
 from midway_hub.jobs.receipt_store import ReceiptStore
 from midway_hub.jobs.receipts import Receipt
 from midway_hub.jobs.records import ARCHIVE, MISREAD, claim_folder, read_record, record_lock, refuse_conflicts
 from midway_hub.media.clip import Reading
+from midway_hub.media.inputs import check_times
 from midway_hub.media.sources import Source
 from midway_hub.migrations.result_folders import EarlierInputs, adaptive_videos, kept_by_overwriting
 from midway_hub.migrations.revisions import revision_of_folder, was_misread
@@ -48,7 +50,8 @@ class FolderJob[FolderTaskT: FolderTask](Job[FolderTaskT]):
     overwrite: bool
 
     def __post_init__(self) -> None:
-        self.request = as_json(self.make_request())
+        check_times(self.sources, self.reading)
+        self.request = as_json(without_default_rate(self.make_request()))
         self.receipts = ReceiptStore(self.folder, self.request, self.RECORD)
 
     @abstractmethod

@@ -128,6 +128,7 @@ class WindowJob(Extractor):
 
     def rows(self, frames: Frames, results: Iterator[tuple[Frame, FrameDescriptor]]) -> Iterator[Rows]:
         net = self.settings.net
+        times = frames.clip.timestamps
         starts = {last: first for first, last in self.windows.spans(len(frames))}
         recent: deque[FrameDescriptor] = deque(maxlen=self.windows.pairs + 1)
         for last, (_, frame) in enumerate(results):
@@ -138,7 +139,7 @@ class WindowJob(Extractor):
                     "motion": window.indexed_motion(self.uses_clip)[None].half().numpy(),
                     "looks": window.looks[None].numpy(),
                     "strength": np.array([window.strength], dtype=np.float32),
-                    "seconds": frames.timestamps[None, [starts[last], last]],
+                    "seconds": times[None, [starts[last], last]],
                 }
 
 

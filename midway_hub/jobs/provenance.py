@@ -11,6 +11,7 @@ from typing import Any
 from midway_hub._utils.files.reuse import without_identity
 from midway_hub.media.clip import Reading
 from midway_hub.media.identity import DECODING_REVISION
+from midway_hub.media.video.images import FOLDER_FPS
 
 
 def reading_request(reading: Reading) -> dict[str, Any]:
@@ -20,8 +21,14 @@ def reading_request(reading: Reading) -> dict[str, Any]:
         "start": reading.start,
         "end": reading.end,
         "sample_fps": reading.sample_fps,
+        "frame_rate": reading.frame_rate,
     }
     return {"every": reading.every, **{name: value for name, value in optional.items() if value}}
+
+
+def without_default_rate(request: Mapping[str, Any]) -> dict[str, Any]:
+    """Leave out a `frame_rate` that is assumed anyway, and therefore selects and shows the same frames as none."""
+    return {key: value for key, value in request.items() if (key, value) != ("frame_rate", FOLDER_FPS)}
 
 
 def as_metadata(request: Mapping[str, Any], **more: Any) -> dict[str, str]:

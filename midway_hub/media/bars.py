@@ -179,6 +179,7 @@ class _Wrapper(Clip):
         for name in ("numbers", "every", "fps", "files", "note", "reader", "start_time", "pixel_aspect", "_reading"):
             setattr(self, name, getattr(clip, name))
         self._samples = clip._samples
+        self.has_times = clip.has_times
 
     @property
     def count(self) -> int | None:

@@ -17,8 +17,8 @@ from midway_hub._utils.iterators import with_keys
 from midway_hub._utils.validation import check_integer
 from midway_hub.media.sampling import sampled
 from midway_hub.media.video import FrameReader, VideoError, as_uint8, open_video
-from midway_hub.media.video.images import FOLDER_FPS, ImageFilesReader, ImageReader
-from midway_hub.media.video.timing import IMAGE_TIMING
+from midway_hub.media.video.images import FOLDER_FPS, ImageFilesReader, ImageReader, TiffStackReader
+from midway_hub.media.video.timing import IMAGE_TIMING, Timing, missing_rate
 from midway_hub.media.video.writer import MAX_FPS, SQUARE, write_video
 
 if TYPE_CHECKING:
@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 DECODED_TOGETHER = 4  # frames
 BLOCK_PIXELS = 2**24  # pixels that are decoded at a time when a clip is read backward
-MIN_SAMPLE_FPS = 1e-6  # frames per second
+MIN_FPS = 1e-6  # frames per second
+SAMPLE_FPS = "sample_fps (--sample-fps)"  # as messages name it
 
 type Pixels = np.ndarray | Tensor
 """RGB values: an array (H, W, 3), uint8 or float32 in [0, 1], or a float32 tensor (3, H, W) in [0, 1] on any device."""
@@ -45,6 +46,7 @@ class Reading:
         bgr: Arrays and tensors have OpenCV's channel order.
         skip_broken: Leave out image files that cannot be decoded, with a warning that names them.
         sample_fps: Keep the frames that are nearest to so many regular times per second, in place of `every`.
+        frame_rate: Frames per second of a source that has no times, such as a folder of frames. A video keeps its own.
 
     Raises:
         ValueError: A number has the wrong type or is out of range, or both `every` and `sample_fps` are set.
@@ -58,6 +60,7 @@ class Reading:
     bgr: bool = False
     skip_broken: bool = False
     sample_fps: float | None = None
+    frame_rate: float | None = None
 
     def __post_init__(self) -> None:
         check_integer("every", self.every, minimum=1)
@@ -65,18 +68,34 @@ class Reading:
         if self.end is not None:
             check_integer("end", self.end, minimum=self.start + 1)
 
-        rate = self.sample_fps
-        if rate is None:
-            return
-        if isinstance(rate, bool) or not isinstance(rate, Real) or not MIN_SAMPLE_FPS <= rate <= MAX_FPS:
+        for name in ("sample_fps", "frame_rate"):
+            if (rate := getattr(self, name)) is None:
+                continue
+            if isinstance(rate, bool) or not isinstance(rate, Real) or not MIN_FPS <= rate <= MAX_FPS:
+                raise ValueError(
+                    f"{name} (--{name.replace('_', '-')}) must be a number from {MIN_FPS:f} to {MAX_FPS:,}, "
+                    f"got {rate!r}"
+                )
+            object.__setattr__(self, name, float(rate))  # as records store it
+        if self.sample_fps is not None and self.every != 1:
             raise ValueError(
-                f"sample_fps (--sample-fps) must be a number from {MIN_SAMPLE_FPS:f} to {MAX_FPS:,}, got {rate!r}"
+                f"every={self.every} (--every) and sample_fps={self.sample_fps:g} (--sample-fps) both select frames; "
+                "pass only one"
             )
-        if self.every != 1:
-            raise ValueError(
-                f"every={self.every} (--every) and sample_fps={rate} (--sample-fps) both select frames; pass only one"
-            )
-        object.__setattr__(self, "sample_fps", float(rate))  # as records store it
+
+    def timing(self, name: object, own: Timing = IMAGE_TIMING) -> Timing:
+        """Return when the frames of a source are shown: by its `own` timing, unless that is only assumed.
+
+        Raises:
+            MissingRateError: `sample_fps` needs times, and neither the source nor `frame_rate` gives them.
+        """
+        if not own.is_assumed:
+            return own
+        if self.frame_rate is not None:
+            return Timing(self.frame_rate)
+        if self.sample_fps is not None:
+            raise missing_rate(name, SAMPLE_FPS)
+        return own
 
     def stride(self, fps: float) -> float:
         """Return the average number of frames from one that is kept to the next, at a source's frame rate."""
@@ -106,7 +125,7 @@ class FrameOrigin:
     Attributes:
         file: The image or the video; None for frames in memory.
         frame: Its number in the video, folder or list, from 0.
-        time: Seconds since frame 0. Images count as 24 frames per second.
+        time: Seconds since frame 0. Without a `frame_rate`, images count as 24 frames per second.
     """
 
     file: Path | None
@@ -175,6 +194,7 @@ class Clip(ABC):
         every: The stride between them; with `sample_fps`, its rounded average.
         fps: Selected frames per second, on average.
         files: The files and the folder that are read.
+        has_times: Whether the source or the user gave the frames their times. Otherwise they count as 24 per second.
         note: Where a damaged video ends; usually empty.
         reader: Name of the decoder.
         start_time: Seconds by which frame 0 follows the start of the file.
@@ -185,6 +205,7 @@ class Clip(ABC):
     every: int
     fps: float
     files: Sequence[Path] = ()
+    has_times = False
     note = ""
     reader = ImageReader.name
     start_time = 0.0
@@ -225,6 +246,11 @@ class Clip(ABC):
         return self._samples[following] if following < len(self._samples) else self.numbers[-1] + self.every
 
     @property
+    def timestamps(self) -> np.ndarray:
+        """(count,) float64 seconds since frame 0."""
+        return np.array([*map(self.time, self.numbers)], dtype=np.float64)
+
+    @property
     def times(self) -> np.ndarray:
         """(count + 1,) seconds since the first selected frame at which each is shown, and at which the last ends."""
         times = np.array([self.time(number) for number in (*self.numbers, self.stop)])
@@ -246,6 +272,11 @@ class Clip(ABC):
         """Return the frame at a position. Unless its `pixels` are given, they are read when they are asked for."""
         number = self.numbers[position]
         return self._frame(number, partial(self._read_one, number) if pixels is None else pixels)
+
+    def need_times(self, option: str) -> None:
+        """Raise a `MissingRateError` if the frames have no times, by which an option is about to select them."""
+        if not self.has_times:
+            raise missing_rate(self.files[0] if self.files else "the clip", option)
 
     def names(self, digits: int = 5) -> list[str]:
         """Return `Frame.name` of every frame."""
@@ -326,6 +357,8 @@ class VideoClip(Clip):
         path: The file or folder; None for a video in memory.
     """
 
+    has_times = True
+
     def __init__(
         self, video: FrameReader, reopen: Callable[[], FrameReader], reading: Reading, *, borrowed: bool = False
     ) -> None:
@@ -333,15 +366,21 @@ class VideoClip(Clip):
         self._borrowed = borrowed
         self._reading = replace(reading, stretch=video.stretch)
         self._timestamps = np.append(video.timestamps, video.duration)
+        fps = video.fps
+        is_folder = isinstance(video, ImageFilesReader) and not video.index.still
         try:
+            if is_folder or isinstance(video, TiffStackReader):
+                timing = reading.timing(video.path)
+                fps, self.has_times = timing.fps, not timing.is_assumed
+                self._timestamps = np.arange(len(video) + 1) / fps
             self.numbers = reading.select(len(video), video.path, self.time)
         except ValueError:
             self.close()
             raise
         if reading.sample_fps is not None:
             self._samples = [*self.numbers, min(len(video), reading.end or len(video))]
-        self.every = round(reading.stride(video.fps))
-        self.fps = video.fps / reading.stride(video.fps)
+        self.every = round(reading.stride(fps))
+        self.fps = fps / reading.stride(fps)
         self.path: Path | None = video.path.absolute()
         self.reader = video.name
         self.start_time = video.start_time
@@ -349,7 +388,6 @@ class VideoClip(Clip):
         if video.index.cut:
             self.note = f"only the first {len(video)} frames can be read: {video.index.cut}"
 
-        is_folder = isinstance(video, ImageFilesReader) and not video.index.still
         self._images = tuple(file.absolute() for file in video.files) if is_folder else ()  # type: ignore[attr-defined]
         self.files = (self.path, *self._images)
         self._size: tuple[int, int] | None = (video.height, video.width)
@@ -383,11 +421,6 @@ class VideoClip(Clip):
 
     def stem(self, number: int) -> str | None:
         return self._images[number].stem if self._images else None
-
-    @property
-    def timestamps(self) -> np.ndarray:
-        """(count,) float64 seconds since frame 0."""
-        return self._timestamps[np.array(self.numbers)]
 
     @property
     def length(self) -> int:

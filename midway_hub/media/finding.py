@@ -47,6 +47,11 @@ def is_clip(path: str | PurePath) -> bool:
     return Path(path).is_dir() or kind_of(path) == "video" or is_animation(Path(path))
 
 
+def is_frame_sequence(path: Path) -> bool:
+    """Return whether a path names a clip that has no times of its own: a folder of frames, or a multi-page TIFF."""
+    return path.is_dir() or (path.suffix.lower() in TIFF_SUFFIXES and is_tiff_stack(path))
+
+
 def is_animation(path: Path) -> bool:
     """Return whether a .png or .webp file has several frames. `kind_of` does not ask, so that folders list quickly."""
     from PIL import Image

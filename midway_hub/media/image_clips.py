@@ -58,7 +58,7 @@ class ImageClip(Clip):
     Args:
         images: The selected images, by their numbers.
         reading: How they are read. With `stretch`, all share one range of values.
-        timing: When they are shown.
+        timing: When they are shown, as `Reading.timing` returns it.
         are_unrelated: Each file is scaled by its own values, unless the files are numbered frames of one size, or
             `stretch` is asked for.
         scale: The values that become black and white, if they are known already.
@@ -76,6 +76,7 @@ class ImageClip(Clip):
         stream_scale: StreamScale | None = None,
     ) -> None:
         self._timing = timing
+        self.has_times = not timing.is_assumed
         self._images = {number: _local_image(image) for number, image in images.items()}
         self._reading = reading
         self._range = scale

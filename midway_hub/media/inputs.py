@@ -25,8 +25,8 @@ from midway_hub._utils.files.listing import is_hidden
 from midway_hub._utils.messages import some_of
 from midway_hub.media.alpha import is_alpha
 from midway_hub.media.arrays import is_grey_stack
-from midway_hub.media.clip import ALL_FRAMES, Clip, Reading, VideoClip
-from midway_hub.media.finding import files_in, kind_of
+from midway_hub.media.clip import ALL_FRAMES, SAMPLE_FPS, Clip, Reading, VideoClip
+from midway_hub.media.finding import files_in, is_frame_sequence, kind_of
 from midway_hub.media.image_clips import ImageClip, ImageStream, SingleImage, file_content, local_path, snapshot
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.sampling import sampled
@@ -40,6 +40,7 @@ from midway_hub.media.video.timing import (
     IMAGE_TIMING,
     decord_timing,
     is_torchcodec_decoder,
+    missing_rate,
     read_opencv_capture,
     read_torchcodec_decoder,
 )
@@ -49,6 +50,7 @@ GREY = 1  # channels
 RGB = 3
 RGBA = 4
 PAIR = 2  # frames
+PART = "a table with start and end times"  # as messages name it
 SIDECAR_SUFFIXES = (".aae", ".csv", ".json", ".txt", ".xml", ".xmp")  # metadata, of which every image may have a file
 LISTED_SIDECARS = 5
 JPEG_SUFFIXES = (".jpg", ".jpeg")  # never deep, so they need not be opened to tell
@@ -74,7 +76,7 @@ def open_clip(source: Any, reading: Reading = ALL_FRAMES, *, stream: bool = Fals
     Raises:
         FileNotFoundError: There is no such file or folder.
         TypeError: The source is of an unsupported type.
-        ValueError: It is empty, contains several videos, or ends before `reading.start`.
+        ValueError: It is empty, contains several videos, ends before `reading.start`, or has no times to sample by.
     """
     if isinstance(source, Clip):
         return source
@@ -106,6 +108,7 @@ def open_clip(source: Any, reading: Reading = ALL_FRAMES, *, stream: bool = Fals
             f"expected a path, a URL, a PIL image, an array, a tensor or a list of frames, got {type(source).__name__}"
         )
 
+    timing = reading.timing(f"the {type(source).__name__}", timing)
     selected = islice(source, reading.start, reading.end, reading.every)
     numbered: Iterator[tuple[int, Any]] = zip(count(reading.start, reading.every), selected, strict=False)
     if reading.sample_fps is not None:
@@ -149,6 +152,25 @@ def open_source(source: Source, reading: Reading) -> Clip:
     return cut_segment(VideoClip.open(source.paths[0], reading), source.seconds)
 
 
+def lacks_times(source: Source, reading: Reading) -> bool:
+    """Return whether a source is a folder of frames or a TIFF stack whose rate was not given, without opening it."""
+    return reading.frame_rate is None and is_frame_sequence(source.paths[0])
+
+
+def check_times(sources: Iterable[Source], reading: Reading, option: str = "") -> None:
+    """Raise a `MissingRateError` before any source is opened, if one that has no times is to be cut by seconds.
+
+    Args:
+        sources: What a job is about to read.
+        reading: How it reads them.
+        option: The name of a further option that selects frames by seconds, if one is set.
+    """
+    option = option or ("" if reading.sample_fps is None else SAMPLE_FPS)
+    for source in sources:
+        if (option or source.seconds) and lacks_times(source, reading):
+            raise missing_rate(source, option or PART)
+
+
 def with_shared_scales(sources: Sequence[Source], reading: Reading) -> tuple[Source, ...]:
     """Give the deep images of each folder one `scale` if they are numbered frames, as `open_clip` does."""
     folders = defaultdict(list)
@@ -170,10 +192,13 @@ def cut_segment(clip: Clip, seconds: tuple[float, float] | None) -> Clip:
     If fewer than two of a video's selected frames lie between the times, the selection begins anew at the first time.
 
     Raises:
-        ValueError: There is no frame between them. The clip is then closed.
+        ValueError: There is no frame between them, or the frames have no times. The clip is then closed.
     """
     if seconds is None:
         return clip
+    if not clip.has_times:
+        clip.close()
+    clip.need_times(PART)
     start, end = seconds
     duration = clip.time(clip.length if isinstance(clip, VideoClip) else clip.numbers[-1] + 1)
     if _is_trimmed(clip, duration, start, end):

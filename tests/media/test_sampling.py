@@ -70,28 +70,58 @@ def test_capture_at_variable_rate(stream):
     assert read(clip) == clip.numbers == UNEVEN_AT_5
 
 
-@pytest.mark.parametrize("kind", ["list", "array", "iterator", "stream", "folder"])
-def test_images_count_as_24_fps(tmp_path, kind):
+@pytest.mark.parametrize("kind", ["list", "array", "iterator", "stream", "folder", "tiff", "pattern", "reader"])
+def test_images_need_their_rate(tmp_path, kind):
     frames = [*map(numbered_frame, range(20))]
-    for number, frame in enumerate(frames if kind == "folder" else ()):
-        Image.fromarray(frame).save(tmp_path / f"{number:03d}.png")
-    source = {"list": frames, "array": np.stack(frames), "folder": tmp_path}.get(kind, iter(frames))
-    clip = open_clip(source, Reading(start=1, sample_fps=7), stream=kind == "stream")
-    assert read(clip) == [1, 4, 8, 11, 15, 18]
+    images = [*map(Image.fromarray, frames)]
+    for number, image in enumerate(images if kind in ("folder", "pattern", "reader") else ()):
+        image.save(tmp_path / f"{number:03d}.png")
+    if kind == "tiff":
+        images[0].save(tmp_path / "stack.tif", save_all=True, append_images=images[1:])
+    sources = {"list": frames, "array": np.stack(frames), "tiff": tmp_path / "stack.tif", "pattern": tmp_path / "*.png"}
+    sources |= {"folder": tmp_path, "reader": kind == "reader" and open_video(tmp_path)}
+
+    def open_at(frame_rate):
+        reading = Reading(start=1, sample_fps=7, frame_rate=frame_rate)
+        return open_clip(sources.get(kind, iter(frames)), reading, stream=kind == "stream")
+
+    with pytest.raises(ValueError, match=r"sample_fps.*frame_rate=.*--frame-rate 24"):
+        open_at(None)
+    assert read(open_at(24)) == [1, 4, 8, 11, 15, 18]
+    clip = open_at(35)
+    assert [(frame.origin.frame, frame.origin.time) for frame in clip] == [
+        (number, pytest.approx(number / 35)) for number in (1, 6, 11, 16)
+    ]
     assert clip.fps == pytest.approx(7)
+
+
+@pytest.mark.parametrize("name", ["clip.mp4", "clip.webp"])
+def test_videos_keep_their_times(tmp_path, name):
+    first, *others = (Image.fromarray(numbered_frame(number)) for number in range(10))
+    first.save(tmp_path / "clip.webp", save_all=True, append_images=others, duration=100)
+    write_clip(tmp_path / "clip.mp4", 10, rate=10)
+    for frame_rate in (None, 60):
+        with open_clip(tmp_path / name, Reading(sample_fps=2, frame_rate=frame_rate)) as clip:
+            assert clip.timestamps.tolist() == pytest.approx([0, 0.5])
+
+
+@pytest.mark.parametrize("rate", [0, -1, float("nan"), float("inf"), True, "30"])
+def test_invalid_frame_rate(rate):
+    with pytest.raises(ValueError, match=f"frame_rate .*{rate!r}"):
+        Reading(frame_rate=rate)
 
 
 @pytest.mark.parametrize("sample_fps", [0.7, 9.6, 16, 23.9, 24, 50])
 @pytest.mark.parametrize("end", [4, 57, 58, 59, 200])
 def test_stream_knows_its_numbers(sample_fps, end):
     frames = iter([np.zeros((2, 2, 3), np.uint8)] * 200)
-    clip = open_clip(frames, Reading(start=3, end=end, sample_fps=sample_fps), stream=True)
+    clip = open_clip(frames, Reading(start=3, end=end, sample_fps=sample_fps, frame_rate=24), stream=True)
     assert [*clip.numbers] == [frame.origin.frame for frame in clip]
 
 
 @pytest.mark.parametrize("stream", [False, True])
 def test_queries_need_sampled_frames(stream):
-    clip = open_clip(map(numbered_frame, range(20)), Reading(sample_fps=7), stream=stream)
+    clip = open_clip(map(numbered_frame, range(20)), Reading(sample_fps=7, frame_rate=24), stream=stream)
     assert query_positions(np.array([10, 0, 7]), clip) == [3, 0, 2]
     with pytest.raises(ValueError, match="7 or 10"):
         query_positions(np.array([9]), clip)

@@ -2,6 +2,7 @@
 
 import inspect
 import json
+from functools import partial
 
 import numpy as np
 import pytest
@@ -50,7 +51,8 @@ def frames_of(result) -> list[int]:
 def test_wherever_every_is():
     functions = [each for name in mh.__all__ if inspect.isfunction(each := getattr(mh, name))]
     keywords = [inspect.signature(function).parameters for function in functions]
-    assert ["sample_fps" in each for each in keywords] == ["every" in each for each in keywords]
+    for option in ("sample_fps", "frame_rate"):
+        assert [option in each for each in keywords] == ["every" in each for each in keywords]
 
 
 @pytest.mark.whole
@@ -66,7 +68,10 @@ def test_function_and_saved_result(task, video, tmp_path):
 @pytest.mark.whole
 @pytest.mark.parametrize("task", TASKS)
 def test_streamed_iterator(task):
-    results = getattr(mh, task)(map(numbered_frame, range(12)), sample_fps=10, stream=True, **TASKS[task], **PICO)
+    run = partial(getattr(mh, task), map(numbered_frame, range(12)), sample_fps=10, stream=True, **TASKS[task], **PICO)
+    with pytest.raises(ValueError, match="frame_rate="):
+        run()
+    results = run(frame_rate=25)
     assert [frames_of(each)[0] for each in results] == (SAMPLED[:-1] if task in ("flow", "motion") else SAMPLED)
 
 

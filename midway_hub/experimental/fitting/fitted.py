@@ -22,6 +22,7 @@ from midway_hub.media.clip import Reading, VideoClip
 from midway_hub.media.outputs import check_places
 from midway_hub.media.own_outputs import FIT_RECORD
 from midway_hub.media.video import as_uint8
+from midway_hub.media.video.images import FOLDER_FPS
 from midway_hub.migrations.motion_field import FieldConfig, MotionField, has_volume, starts_with_frame
 from midway_hub.tracking.points.backend import checked_points, checked_query_frames, grid_points
 from midway_hub.tracking.points.tracks import TrackedFrame, Tracks, checked_inside, checked_tracks_file
@@ -188,7 +189,9 @@ def write_fitted_tracks(
 
     sample_fps = fitted.about.get("sample_fps")
     every = 1 if sample_fps else numbers[1] - numbers[0]
-    with VideoClip.open(video, Reading(every, numbers[0], reader=reader, sample_fps=sample_fps)) as source:
+    frame_rate = fitted.about.get("frame_rate", FOLDER_FPS)
+    reading = Reading(every, numbers[0], reader=reader, sample_fps=sample_fps, frame_rate=frame_rate)
+    with VideoClip.open(video, reading) as source:
         if len(source.numbers) < len(numbers):
             raise ValueError(
                 f"{folder} was fitted to {len(numbers)} frames, but {video} provides only {len(source.numbers)}; pass "

@@ -33,6 +33,7 @@ from midway_hub.inference.points.drawing import DEFAULT_LOOK
 from midway_hub.media.clip import FrameSequence, Reading, VideoClip
 from midway_hub.media.outputs import refuse_existing
 from midway_hub.media.own_outputs import FIT_PREVIEW, FIT_RECORD
+from midway_hub.media.video.images import FOLDER_FPS
 from midway_hub.media.video.writer import SQUARE, write_video
 from midway_hub.migrations.motion_field import has_volume, restart_fit, with_stored_defaults
 from midway_hub.models.layers.flow import resized
@@ -64,6 +65,7 @@ def fit_video(
     start: int = 0,
     every: int = 1,
     sample_fps: float | None = None,
+    frame_rate: float | None = None,
     frames: int = 48,
     size: int = DEFAULT_SIZE,
     reader: str = "auto",
@@ -92,7 +94,8 @@ def fit_video(
     """
     if frames < MIN_FRAMES:
         _check_count(frames)
-    with VideoClip.open(video, Reading(every, start, reader=reader, stretch=stretch, sample_fps=sample_fps)) as clip:
+    reading = Reading(every, start, reader=reader, stretch=stretch, sample_fps=sample_fps, frame_rate=frame_rate)
+    with VideoClip.open(video, reading) as clip:
         source = clip.part(slice(frames))
         numbers = source.numbers
         _check_count(len(numbers))
@@ -102,6 +105,8 @@ def fit_video(
         about = {"video": Path(video).name, "fps": source.fps, "frames": list(numbers)}
         if clip.sample_fps is not None:
             about["sample_fps"] = clip.sample_fps
+        if reading.frame_rate not in (None, FOLDER_FPS):
+            about["frame_rate"] = reading.frame_rate
         images = FrameSequence(source)
         return fit_frames(
             flow,

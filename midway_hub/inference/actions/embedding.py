@@ -21,6 +21,7 @@ from midway_hub.inference.core.sizes import Size, of_one_clip, short_side
 from midway_hub.media.clip import Clip, Frame, Reading, size_of
 from midway_hub.media.inputs import cut_segment, open_clip, open_frame_folder
 from midway_hub.media.video import VideoError
+from midway_hub.media.video.timing import MissingRateError
 from midway_hub.models.layers.clip_pooling import join_sections
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing.clip_sampling import (
@@ -33,6 +34,7 @@ from midway_hub.models.processing.clip_sampling import (
 from midway_hub.models.processing.validation import need_finite
 
 Part = Literal["both", "appearance", "motion"]
+WINDOW = "window (--window)"  # as messages name it
 
 logger = logging.getLogger("midway_hub")
 
@@ -230,7 +232,7 @@ def map_windows(
                         done += 1
                         report(done, total)
             except (OSError, ValueError, VideoError) as error:
-                if not reading.skip_broken or is_single:
+                if not reading.skip_broken or is_single or isinstance(error, MissingRateError):
                     raise
                 logger.warning("skipped %s: %s", entry.path or f"clip {number}", error)
                 failures += 1
@@ -241,8 +243,11 @@ def map_windows(
 
 
 def check_window_length(window: float | None, clip: Clip) -> None:
-    """Raise a ValueError if a window, in seconds, is shorter than two frames of a clip."""
-    if window is not None and round(window * clip.fps) < 2:
+    """Raise a ValueError if a window, in seconds, is shorter than two frames of a clip, or if that has no times."""
+    if window is None:
+        return
+    clip.need_times(WINDOW)
+    if round(window * clip.fps) < 2:
         raise ValueError(f"window={window} is shorter than two frames, {2 / clip.fps:.3g} seconds")
 
 

@@ -191,9 +191,10 @@ def embed_examples(
         net.image_processor.normalisation.to_dict(),
         str(encoder.size),
         reading.stretch,
+        *filter(None, [reading.frame_rate]),
     ]
     clips = read_collection(examples)
-    whole_clips = Reading(reader=reading.reader, stretch=reading.stretch, bgr=reading.bgr, skip_broken=True)
+    whole_clips = replace(reading, every=1, start=0, end=None, sample_fps=None, skip_broken=True)
     cache = _EmbeddingCache(json.dumps(settings), network_identity(net))
     rows = []
     for entry, clip, embedding in map_windows(encoder, clips.entries, whole_clips, None, report, look_up=cache.look_up):

@@ -37,6 +37,7 @@ def embed_clip(
     offline: bool = False,
     every: int = 1,
     sample_fps: float | None = None,
+    frame_rate: float | None = None,
     start: int = 0,
     end: int | None = None,
     reader: str = "auto",
@@ -52,7 +53,7 @@ def embed_clip(
     Args:
         source: A clip, or several: a folder, a pattern, a list file, a table, a dict or any iterable of clips. An
             iterator's frames are kept in memory.
-        window: Cut each video into windows of this many seconds. Frames in memory count as 24 per second.
+        window: Cut each video into windows of this many seconds. Frames that have no times need `frame_rate`.
         part: `"appearance"`, `"motion"`, or `"both"` in this order.
         model: A checkpoint with dynamics, or a loaded `MidwayNetwork`; default: as for `embed`.
         size: Side in pixels of the square that frames are resized to; default: 224.
@@ -94,7 +95,7 @@ def embed_clip(
     if part not in get_args(Part):
         raise ValueError(f"part must be one of {', '.join(get_args(Part))}, got {part!r}")
     check_window(window)
-    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken, sample_fps)
+    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken, sample_fps, frame_rate)
     clips = read_collection(source, skip_missing=skip_broken)
     net, name = model_for(model, device=device, dtype=dtype, offline=offline)
     encoder = ClipEncoder(net, size, batch)
@@ -124,6 +125,7 @@ def classify(
     offline: bool = False,
     every: int = 1,
     sample_fps: float | None = None,
+    frame_rate: float | None = None,
     start: int = 0,
     end: int | None = None,
     reader: str = "auto",
@@ -187,7 +189,7 @@ def classify(
     if save_classifier is not None:
         ClipClassifier.check_path(save_classifier)
     clips = read_collection(source, skip_missing=True)
-    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken=not clips.is_single, sample_fps=sample_fps)
+    reading = Reading(every, start, end, reader, stretch, bgr, not clips.is_single, sample_fps, frame_rate)
     first = clips.entries[0].source
     if clips.is_single and isinstance(first, str | os.PathLike) and not Path(first).expanduser().is_dir():
         open_video_clip(first, reading).close()

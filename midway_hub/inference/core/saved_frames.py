@@ -76,5 +76,5 @@ def relative_names(files: Sequence[Path | None], others: Iterable[Path] = ()) ->
 
 def _plain(reading: Mapping[str, Any]) -> dict[str, Any]:
     """Turn NumPy's numbers into Python's, and leave out the reader, which another machine may lack."""
-    omitted = {"reader"} if reading["sample_fps"] else {"reader", "sample_fps"}
+    omitted = {"reader", *(name for name in ("sample_fps", "frame_rate") if reading[name] is None)}
     return {name: np.asarray(value).item() for name, value in reading.items() if name not in omitted}

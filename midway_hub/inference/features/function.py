@@ -51,6 +51,7 @@ def embed(
     offline: bool = False,
     every: int = 1,
     sample_fps: float | None = None,
+    frame_rate: float | None = None,
     start: int = 0,
     end: int | None = None,
     reader: str = "auto",
@@ -74,7 +75,7 @@ def embed(
         >>> mh.embed("clip.mp4").shape
         (250, 384)
     """
-    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken, sample_fps)
+    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken, sample_fps, frame_rate)
     clip = open_clip(source, reading, stream=True, collection=True)  # no frame is kept
     net, name = model_for(model, device=device, dtype=dtype, offline=offline)
     batcher = _batcher(net, batch, clip, stream)
@@ -98,6 +99,7 @@ def motion(
     offline: bool = False,
     every: int = 1,
     sample_fps: float | None = None,
+    frame_rate: float | None = None,
     start: int = 0,
     end: int | None = None,
     reader: str = "auto",
@@ -131,7 +133,8 @@ def motion(
         >>> mh.motion("clip.mp4").shape
         (249, 256, 4)
     """
-    pairing, reading = Pairing.of(Reading(every, start, end, reader, stretch, bgr, skip_broken, sample_fps), gap)
+    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken, sample_fps, frame_rate)
+    pairing, reading = Pairing.of(reading, gap)
     if target is not None and gap is not None:
         raise ValueError(f"gap={gap!r} applies to clips, but pairs were given; leave it out")
     if target is None and is_video_folder(source):
@@ -175,6 +178,7 @@ def features(
     offline: bool = False,
     every: int = 1,
     sample_fps: float | None = None,
+    frame_rate: float | None = None,
     start: int = 0,
     end: int | None = None,
     reader: str = "auto",
@@ -220,7 +224,8 @@ def features(
     if gap is not None and not motion:
         raise ValueError(f"gap={gap!r} applies to motion latents; add motion=True")
     feature_size(size)  # refuses a wrong size before the model is loaded
-    pairing, reading = Pairing.of(Reading(every, start, end, reader, stretch, bgr, skip_broken, sample_fps), gap)
+    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken, sample_fps, frame_rate)
+    pairing, reading = Pairing.of(reading, gap)
     if is_video_folder(source):
         clips = open_videos(source, reading)
     else:

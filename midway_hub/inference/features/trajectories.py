@@ -29,6 +29,7 @@ def write_trajectories(
     *,
     every: int = 1,
     sample_fps: float | None = None,
+    frame_rate: float | None = None,
     size: Size = None,
     reader: str = "auto",
     stretch: bool = False,
@@ -48,7 +49,8 @@ def write_trajectories(
     """
     destination = checked_picture(out)
     check_places([video], [out])
-    with VideoClip.open(video, Reading(every, reader=reader, stretch=stretch, sample_fps=sample_fps)) as clip:
+    reading = Reading(every, reader=reader, stretch=stretch, sample_fps=sample_fps, frame_rate=frame_rate)
+    with VideoClip.open(video, reading) as clip:
         total = len(clip.numbers) - 1
         if total < 2:
             raise ValueError(f"{video} gives {total + 1} frames; a trajectory needs at least 3")

@@ -148,6 +148,7 @@ def flow(
     offline: bool = False,
     every: int = 1,
     sample_fps: float | None = None,
+    frame_rate: float | None = None,
     start: int = 0,
     end: int | None = None,
     reader: str = "auto",
@@ -184,7 +185,9 @@ def flow(
         offline: Use cached models only.
         every: Use every k-th frame of a clip.
         sample_fps: Instead of `every`, use the frames that are nearest to so many regular times per second, each at
-            most once. Images count as 24 frames per second.
+            most once. Frames that have no times need `frame_rate`.
+        frame_rate: Frames per second of a source that has no times: a folder of frames, a TIFF stack, an array, a list
+            or an iterator. A video keeps its own times. Without it, such frames are drawn at 24 per second.
         start: Number of the first frame to use, from 0.
         end: Number of the frame before which to stop.
         reader: The video decoder, as for `open_video`.
@@ -225,7 +228,7 @@ def flow(
         (480, 640, 2)
     """
     options = FlowOptions(size, iterations, bidirectional, tile, overlap, batch, uncertainty)
-    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken, sample_fps)
+    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken, sample_fps, frame_rate)
     firsts, sequences = open_pairs(source, target, reading, task="flow", stream=stream)
     net, name = get_estimator(model, device, dtype=dtype, offline=offline)
     options.check(net)

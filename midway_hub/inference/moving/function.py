@@ -73,6 +73,7 @@ def segment_motion(
     offline: bool = False,
     every: int = 1,
     sample_fps: float | None = None,
+    frame_rate: float | None = None,
     start: int = 0,
     end: int | None = None,
     reader: str = "auto",
@@ -125,7 +126,7 @@ def segment_motion(
         (250, 272, 640)
     """
     options = MovingOptions(size, keyframes, method, batch)
-    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken, sample_fps)
+    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken, sample_fps, frame_rate)
     clip = open_clip(source, reading, stream=stream and not uses_segmenter(model))
     net, name = get_motion_model(model, options, device, dtype=dtype, offline=offline)
     estimator, _ = get_estimator(flow, device, offline=offline, default=auxiliary_of(net).flow_model)

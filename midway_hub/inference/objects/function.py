@@ -173,6 +173,7 @@ def propagate(
     offline: bool = False,
     every: int = 1,
     sample_fps: float | None = None,
+    frame_rate: float | None = None,
     start: int = 0,
     end: int | None = None,
     reader: str = "auto",
@@ -271,7 +272,8 @@ def propagate(
         offline=offline,
         batch=batch,
     )
-    clip = open_clip(source, Reading(every, start, end, reader, stretch, bgr, skip_broken, sample_fps), stream=stream)
+    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken, sample_fps, frame_rate)
+    clip = open_clip(source, reading, stream=stream)
     net, name = model_for(model, device=device, dtype=dtype, offline=offline)
     with reporter(progress) as report:
         objects = _predict(net, clip, options, report)

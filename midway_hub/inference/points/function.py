@@ -101,6 +101,7 @@ def track(
     offline: bool = False,
     every: int = 1,
     sample_fps: float | None = None,
+    frame_rate: float | None = None,
     start: int = 0,
     end: int | None = None,
     reader: str = "auto",
@@ -179,7 +180,8 @@ def track(
         seed=seed,
         batch=batch,
     )
-    clip = open_clip(source, Reading(every, start, end, reader, stretch, bgr, skip_broken, sample_fps), stream=stream)
+    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken, sample_fps, frame_rate)
+    clip = open_clip(source, reading, stream=stream)
     if clip.count == 1 and not isinstance(clip, VideoClip):
         raise ValueError("track needs a video or several frames, got one image")
     loading: dict[str, Any] = {"device": device, "dtype": dtype, "offline": offline, "precision_for": "flow"}

@@ -55,6 +55,7 @@ def segment(
     offline: bool = False,
     every: int = 1,
     sample_fps: float | None = None,
+    frame_rate: float | None = None,
     start: int = 0,
     end: int | None = None,
     reader: str = "auto",
@@ -120,7 +121,7 @@ def segment(
     check_head_options(head=head, examples=examples, save_head=save_head)
     clip = open_clip(
         source,
-        Reading(every, start, end, reader, stretch, bgr, skip_broken, sample_fps),
+        Reading(every, start, end, reader, stretch, bgr, skip_broken, sample_fps, frame_rate),
         stream=stream,
         collection=True,
     )

@@ -27,11 +27,13 @@ class Timing:
         fps: The average frame rate, at which frames follow the last timestamp.
         timestamps: Increasing times of the first frames in seconds, as far as they are known.
         is_growing: Timestamps are added while the frames are read.
+        is_assumed: The frames have no times, and `fps` only says how fast to show them.
     """
 
     fps: float
     timestamps: Sequence[float] = ()
     is_growing: bool = False
+    is_assumed: bool = False
 
     def time(self, number: int) -> float:
         """Return the seconds from frame 0 to a frame."""
@@ -41,7 +43,20 @@ class Timing:
         return self.timestamps[known] - self.timestamps[0] + (number - known) / self.fps
 
 
-IMAGE_TIMING = Timing(FOLDER_FPS)
+IMAGE_TIMING = Timing(FOLDER_FPS, is_assumed=True)
+
+
+class MissingRateError(ValueError):
+    """Frames that have no times were to be selected by seconds."""
+
+
+def missing_rate(name: object, option: str) -> MissingRateError:
+    """Return the error for an option that selects the frames of a source by seconds, although they have no times."""
+    return MissingRateError(
+        f"{option} selects frames by seconds, but the frames of {name} have no times; give their rate with "
+        f"--frame-rate (frame_rate=). To resume an output for which {FOLDER_FPS:g} per second were assumed, use "
+        f"--frame-rate {FOLDER_FPS:g}"
+    )
 
 
 def is_open_reader(source: Any) -> bool:
@@ -65,9 +80,10 @@ def read_opencv_capture(capture: Any, *, ahead: bool = False) -> tuple[Iterator[
         while (frame := capture.read()[1]) is not None:
             yield frame
 
-    fps = _valid_rate(get(CAP_PROP_FPS))
+    stated = get(CAP_PROP_FPS)
+    fps = _valid_rate(stated)
     if not get(CAP_PROP_FRAME_COUNT) > 0:  # a camera's list of times would grow without end
-        return frames(), Timing(fps)
+        return frames(), Timing(fps, is_assumed=fps != stated)
     return _note_times(((frame, get(CAP_PROP_POS_MSEC) / 1000) for frame in frames()), fps, ahead=ahead)
 
 
