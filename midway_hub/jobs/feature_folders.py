@@ -17,6 +17,7 @@ from midway_hub.jobs.merging import PARTS_SUFFIX
 from midway_hub.jobs.provenance import as_metadata
 from midway_hub.jobs.records import OutputExistsError
 from midway_hub.media.checksums import INPUT_CHECKSUM
+from midway_hub.media.listed_paths import LISTED_PATH
 from midway_hub.models.fingerprints import short_fingerprint
 from midway_hub.models.provenance import DYNAMICS_FINGERPRINT, ENCODER_FINGERPRINT
 
@@ -92,6 +93,8 @@ class FeatureJob(ArrayJob):
 
     def metadata(self, task: FileTask, **more: Any) -> dict[str, str]:
         more |= {CONTENT_CHECKSUM: task.inputs.content_checksum or "", "seconds": task.source.seconds}
+        if task.source.listed_path:
+            more[LISTED_PATH] = task.source.listed_path
         return super().metadata(task, **self._fingerprints, **more)
 
 

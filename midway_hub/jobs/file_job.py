@@ -32,6 +32,7 @@ from midway_hub.media.clip import Reading
 from midway_hub.media.identity import DECODING_REVISION, InputFiles
 from midway_hub.media.image_clips import ImageClip
 from midway_hub.media.inputs import open_source, with_shared_scales
+from midway_hub.media.listed_paths import LISTED_PATH, may_be_same_clip
 from midway_hub.media.outputs import output_suffix
 from midway_hub.media.sources import Source, Sources, StrPath
 from midway_hub.migrations.result_folders import is_input_of_arrays, upgrade_array_request
@@ -121,7 +122,7 @@ class FileJob(Job[FileTask]):
         inputs = InputFiles(self.inputs_of(source))
         if self._file:  # a file that the user names is replaced, as by every other command
             return FileTask(source, output, None, inputs)
-        decoding = f"{DECODING_REVISION}{source.scale or ''}{source.seconds or ''}"
+        decoding = f"{DECODING_REVISION}{source.scale or ''}{source.seconds or ''}{source.listed_path}"
         receipt = Receipt(self.receipts, f"{source.name}.{self._settings.format}", inputs, decoding)
         task = FileTask(source, output, receipt, inputs)
         if receipt.is_finished() and (not self.overwrite or read_checksum(output)):
@@ -150,7 +151,9 @@ class FileJob(Job[FileTask]):
         if condition == "intact" and not self._has_start(source, output):
             return replace(task, conflict="it has frames from before the start of its part")
 
-        can_stay = bool(is_same_input) and (condition == "intact" or not self.overwrite)
+        # A table finds an output by the path that it records, so a clip that has moved in its list is computed again.
+        has_path = may_be_same_clip(metadata.get(LISTED_PATH, ""), source.listed_path)
+        can_stay = bool(is_same_input) and has_path and (condition == "intact" or not self.overwrite)
         if can_stay and condition in ("intact", "unverified"):
             receipt.accept(output)
         return replace(task, is_edited=can_stay and condition == "edited")

@@ -131,12 +131,17 @@ def _plain_rows(lines: Sequence[str], delimiter: str, path: Path) -> list[Row]:
 
 def split_rows(lines: Sequence[str], delimiter: str, path: Path) -> list[Row]:
     """Split the lines of a file into its rows that are not empty; a ValueError names a malformed one."""
+    return [(line, cells) for line, cells in split_records(lines, delimiter, path) if any(cells)]
+
+
+def split_records(lines: Sequence[str], delimiter: str, path: Path) -> list[Row]:
+    """Do as `split_rows`, but skip only blank lines. A row of empty cells, such as `,,`, stays."""
     reader = csv.reader((f"{line}\n" for line in lines), delimiter=delimiter, skipinitialspace=True)
     try:
         rows = [(reader.line_num, [cell.strip() for cell in row]) for row in reader]
     except csv.Error as error:
         raise ValueError(f"{path}, line {reader.line_num}: {error}") from error
-    return [(line, cells) for line, cells in rows if any(cells)]
+    return [(line, cells) for line, cells in rows if any(cells) or len(cells) > 1]
 
 
 def _plain(cell: str) -> str:

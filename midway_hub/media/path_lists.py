@@ -14,6 +14,7 @@ _QUOTES = ('""', "''", "“”", "‘’")
 _WORD = re.compile(r"""(?:"[^"]+"|'[^']+'|“[^”]+”|‘[^’]+’)(?!\S)|["'“‘].+|\S+""")
 _REMARK = re.compile(r"\s+#")
 _ESCAPE = re.compile(r"\\(?=[\s()&'])")
+_PLAIN = re.compile(r"[\w./-]+", re.ASCII)  # has only one spelling
 Line = tuple[int, list[str]]  # the line number from 1, and the paths in the line without quotes
 
 
@@ -78,11 +79,21 @@ def _words(folder: Path, text: str, columns: int) -> list[str]:
 
 def existing_path(folder: Path, text: str) -> str | None:
     """Return the first spelling of a list's path that exists in a folder, starting with the literal one."""
-    bare = _bare(text)
-    unescaped = _bare(_ESCAPE.sub("", bare).replace("\\", "/"))
-    path = _bare(_REMARK.split(unescaped)[0])
-    spellings = (text, bare, unescaped, path, *(unicodedata.normalize(form, path) for form in ("NFC", "NFD")))
-    return next((each for each in dict.fromkeys(spellings) if each and os.access(folder / each, os.F_OK)), None)
+    return next((each for each in spellings(text) if each and os.access(folder / each, os.F_OK)), None)
+
+
+def spellings(text: str) -> list[str]:
+    """Return the paths that a list's text may mean: as it is, and without quotes, escapes and a trailing comment."""
+    if _PLAIN.fullmatch(text):
+        return [text]
+    path = _bare(_REMARK.split(unescaped(text))[0])
+    forms = (unicodedata.normalize(form, path) for form in ("NFC", "NFD"))
+    return [*dict.fromkeys((text, _bare(text), unescaped(text), path, *forms))]
+
+
+def unescaped(text: str) -> str:
+    """Return a list's path without quotes and a shell's escapes, and with `/` for Windows' separators."""
+    return text if _PLAIN.fullmatch(text) else _bare(_ESCAPE.sub("", _bare(text)).replace("\\", "/"))
 
 
 def listed_path(folder: Path, text: str) -> str:

@@ -47,6 +47,7 @@ class Source:
         seconds: Start and end of the part of a video that is meant, with which `name` then ends; default: all of it.
         split: What the table that lists it says in its column of splits.
         scale: For a deep image that is a frame of a clip, the clip's range of values; see `with_shared_scales`.
+        listed_path: The `listed_path` of its line, if a list names it.
     """
 
     paths: tuple[Path, ...]
@@ -55,6 +56,7 @@ class Source:
     seconds: tuple[float, float] | None = None
     split: str = ""
     scale: tuple[float, float] | None = None
+    listed_path: str = ""
 
     @property
     def file_name(self) -> str:
@@ -290,7 +292,7 @@ def _in_list(listing: Path, kinds: Sequence[Kind], *, frame_folders: bool, for_t
         raise ValueError(f"list {listing} is empty: expected one path per line, relative to its folder{passed}")
     sources = _told_apart(found)
     for position, line in enumerate(lines):
-        sources[position] = replace(sources[position], split=line.split)
+        sources[position] = replace(sources[position], split=line.split, listed_path=line.listed_path)
         if line.seconds:
             name = f"{sources[position].name}@{line.seconds[0]}-{line.seconds[1]}"
             sources[position] = replace(sources[position], name=name, seconds=line.seconds)

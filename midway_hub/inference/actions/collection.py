@@ -16,10 +16,10 @@ from typing import Any
 from midway_hub._utils.files.listing import is_hidden
 from midway_hub._utils.messages import shown, some_of
 from midway_hub._utils.urls import is_url, redact_urls
-from midway_hub.media.clip_lists import ListedClip, clips_of_table, is_clip_list, read_clip_list
-from midway_hub.media.csv_numbers import Table, column_name
+from midway_hub.media.clip_lists import is_clip_list, locate_clips, read_clip_list
 from midway_hub.media.finding import kind_of
 from midway_hub.media.inputs import STACK_AXES
+from midway_hub.media.list_parsing import ListedClip, is_missing_value, parse_data_frame
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.series import select_frames
 from midway_hub.media.sources import find_in_folder, missing_file
@@ -98,7 +98,7 @@ def read_collection(source: Any, *, skip_missing: bool = False) -> ClipCollectio
     if isinstance(source, Mapping):
         return _read_items(_pairs_of(source), skip_missing)
     if hasattr(source, "columns"):
-        listed = clips_of_table(_as_table(source), Path("table.csv"))
+        listed = locate_clips(parse_data_frame(source), Path("table.csv"))
         return _read_listed(listed, Path(), "the table", skip_missing)
     if getattr(source, "ndim", 0) > STACK_AXES:
         return _read_items([*source], skip_missing)
@@ -110,7 +110,7 @@ def read_collection(source: Any, *, skip_missing: bool = False) -> ClipCollectio
         source = sorted(source, key=lambda item: natural_path_key(str(item)))
     items = iter(source)
     head = [*items] if isinstance(source, list | tuple) else [*islice(items, 1)]
-    if head and (isinstance(head[0], str | os.PathLike) or _is_missing_value(head[0])):
+    if head and (isinstance(head[0], str | os.PathLike) or is_missing_value(head[0])):
         head += islice(items, LOOK_AHEAD)
     if head and not any(map(_has_clips, head)):
         return _single(source if isinstance(source, list | tuple) else chain(head, items))
@@ -213,14 +213,6 @@ def _read_listed(listed: Sequence[ListedClip], folder: Path, name: str, skip_mis
     )
 
 
-def _as_table(frame: Any) -> Table:
-    """Return the cells of a data frame as text; its rows are numbered from 1."""
-    titles = [*frame.columns]
-    columns = [["" if _is_missing_value(cell) else str(cell) for cell in frame[title]] for title in titles]
-    rows = [(number, [*cells]) for number, cells in enumerate(zip(*columns, strict=True), start=1)]
-    return Table("the table", [column_name(str(title)) for title in titles], rows, delimiter=",")
-
-
 # -- Python's containers -----------------------------------------------------------------------------------------------
 @dataclass(frozen=True)
 class _Labelled:
@@ -242,7 +234,7 @@ def _read_items(items: Sequence[Any], skip_missing: bool) -> ClipCollection:
     if not items:
         raise ValueError("expected at least one clip or frame, got an empty collection")
     for position, item in enumerate(items):
-        if _is_missing_value(item) or isinstance(item, Integral | float):
+        if is_missing_value(item) or isinstance(item, Integral | float):
             raise TypeError(f"item {position} among the clips is {shown(item)}; expected a path or frames")
     return ClipCollection([entry for item in items for entry in _read_item(item, skip_missing)])
 
@@ -294,11 +286,6 @@ def _is_iterable(source: Any) -> bool:
     is_pixels = getattr(source, "ndim", 1) != 1
     is_file = isinstance(source, bytes | bytearray | memoryview | FrameReader) or hasattr(source, "read")
     return isinstance(source, Iterable) and not (is_pixels or is_file or is_open_reader(source))
-
-
-def _is_missing_value(item: Any) -> bool:
-    """Return whether an item is what an empty cell of a table becomes: None, NaN or pandas' NA."""
-    return item is None or (not isinstance(item, str | os.PathLike | Iterable) and str(item) in ("nan", "<NA>"))
 
 
 def _local_path(source: Any) -> Path | None:

@@ -24,9 +24,9 @@ from midway_hub.inference.actions.collection import MAX_NAMED, ClipCollection, C
 from midway_hub.inference.actions.descriptor import DESCRIPTOR
 from midway_hub.inference.actions.embedding import ClipEncoder, map_windows
 from midway_hub.media.clip import Clip, Reading, VideoClip
-from midway_hub.media.clip_lists import LABEL_COLUMNS
 from midway_hub.media.finding import kind_of
 from midway_hub.media.identity import DECODING_REVISION, files_identity
+from midway_hub.media.list_parsing import LABEL_COLUMNS
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.splits import split_of, splits_of_folders, without_held_out
 from midway_hub.models.storage.identity import network_identity, network_request
