@@ -8,6 +8,7 @@ import numpy as np
 from midway_hub._utils.files.arrays import save_npz
 from midway_hub._utils.files.pickles import ConversionError
 from midway_hub.hub.credits import Origin
+from midway_hub.media.outputs import check_not_inputs
 from midway_hub.migrations.pickles import Key, PickledNetwork, read_own_pickle
 from midway_hub.models.auto.backbone import MidwayBackbone
 from midway_hub.models.config import MidwayConfig
@@ -35,7 +36,9 @@ def convert_pickle(file: Path, out: Path | None = None, *, overwrite: bool = Fal
         contents = read_own_pickle(file)
         if isinstance(contents, PickledNetwork):
             return _write_network(contents, out or Path(file.stem), overwrite=overwrite)
-        return _write_results(contents, out or Path(f"{file.stem}.npz"), overwrite=overwrite)
+        out = out or Path(f"{file.stem}.npz")
+        check_not_inputs([file], [out])
+        return _write_results(contents, out, overwrite=overwrite)
     except (AttributeError, KeyError, TypeError, RuntimeError) as error:
         raise ConversionError(f"{file} has unexpected contents, and nothing was written: {error}") from error
 

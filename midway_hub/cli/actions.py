@@ -1,5 +1,6 @@
 """The command `classify`."""
 
+from itertools import chain
 from pathlib import Path
 from typing import Annotated
 
@@ -51,6 +52,7 @@ def classify(
     from midway_hub.inference.actions.collection import read_collection
     from midway_hub.inference.actions.examples import read_examples
     from midway_hub.inference.actions.result import LABEL_SEPARATOR, ClassificationResult, labels_in
+    from midway_hub.inference.core.file_guards import clip_files, keeping_user_files
     from midway_hub.inference.core.stored_models import StoredModel
     from midway_hub.media.outputs import check_places
 
@@ -59,8 +61,8 @@ def classify(
     clips = read_collection(files[0] if len(files) == 1 else files, skip_missing=True)
     outputs = out or [Path("classes.csv")]
     labelled = None if examples is None else read_examples(examples)
-    example_files = [] if examples is None or labelled is None else [examples.expanduser(), *labelled.paths]
-    check_places([*files, *clips.paths, *example_files], [*outputs, save_classifier])
+    example_files = [] if examples is None or labelled is None else [examples, *labelled.paths]
+    check_places(chain(files, clips.paths, clip_files(example_files)), [*outputs, save_classifier])
     for path in outputs:
         ClassificationResult.check_suffix(path, is_one_video=len(clips.entries) == 1)
 
@@ -79,7 +81,8 @@ def classify(
             progress=bars,
             **vars(frames),
         )
-    written = [str(result.save(path)) for path in outputs]
+    with keeping_user_files(None if out else outputs[0]):
+        written = [str(result.save(path)) for path in outputs]
 
     rows = result.rows()
     if as_json:

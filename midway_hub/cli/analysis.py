@@ -16,8 +16,7 @@ SCENES = 192  # per kind of motion in an audit
 QUICK_SCENES = 64
 MAX_SCENES = 10_000  # all of them are in memory at once
 MAX_AUDIT_SIDE = 1024  # pixels
-
-OutputImage = Annotated[Path, opt.out_option("Output image: .png, .jpg or .webp.")]
+IMAGE_HELP = "Output image: .png, .jpg or .webp."
 
 
 def perturb(
@@ -25,7 +24,7 @@ def perturb(
         list[str], Argument(help="Two images of the same size, or a video, folder of frames or TIFF; also URLs.")
     ],
     at: Annotated[list[str], Option("--at", help="Query point X,Y in the first frame, in pixels. Can be repeated.")],
-    out: OutputImage = Path("perturbation.png"),
+    out: Annotated[Path | None, opt.out_option(IMAGE_HELP, default="perturbation.png")] = None,
     model: opt.DefaultModel = None,
     pair: Annotated[str | None, Option(help="For a video: the two frames to use, as I,J.", show_default="0,1")] = None,
     level: Annotated[str, Option(help="Level of the dynamics: an encoder block such as 2, or all.")] = "all",
@@ -47,6 +46,7 @@ def perturb(
       midway-hub perturb a.jpg b.jpg --at 120,80
       midway-hub perturb clip.mp4 --pair 0,5 --at 120,80 --at 40,60
     """
+    from midway_hub.inference.core.file_guards import keeping_user_files
     from midway_hub.media.outputs import check_places, checked_picture
 
     points = [_two_numbers(text, float, "--at must be X,Y in pixels, such as 120,80") for text in at]
@@ -58,7 +58,8 @@ def perturb(
     if level != "all" and not level.removeprefix("-").isdecimal():
         raise ValueError(f"--level must be an encoder block such as 2, or all; got {level!r}")
     files = opt.fetched(inputs)
-    check_places(files, [checked_picture(out)])
+    path = checked_picture(out or "perturbation.png")
+    check_places(files, [path])
 
     name, net = runtime.model_for(model)
     with console.step_bars() as bars:
@@ -75,11 +76,12 @@ def perturb(
             stretch=stretch,
             progress=bars,
         )
-    result.save(out, heatmaps=True)
+    with keeping_user_files(None if out else path):
+        result.save(path, heatmaps=True)
 
     height, width = result.heatmaps.shape[1:]
     _, measured_by = result._method
-    facts: dict[str, Any] = {"out": str(out), "width": width, "height": height, "measured_by": measured_by}
+    facts: dict[str, Any] = {"out": str(path), "width": width, "height": height, "measured_by": measured_by}
     facts["points"] = [query.facts() for query in result._queries]
     if as_json:
         console.print_json({"model": name, **facts})
@@ -99,7 +101,7 @@ def perturb(
     console.table(
         "Correspondence (in pixels)", ("query", "level", "peak", "displacement", "response", "confidence"), rows
     )
-    console.say(f"{out}: heatmaps ({facts['measured_by']}); model {name}")
+    console.say(f"{path}: heatmaps ({facts['measured_by']}); model {name}")
 
 
 def _two_numbers(text: str, kind: Any, wanted: str) -> tuple[Any, Any]:
@@ -135,6 +137,7 @@ def pca(
       midway-hub pca dog.jpg cat.jpg
       midway-hub pca clip.mp4 --every 5 --attention
     """
+    from midway_hub.inference.core.file_guards import keeping_user_files
     from midway_hub.inference.features.drawing import FeatureSheets
     from midway_hub.media.clip import Reading, VideoClip
     from midway_hub.media.finding import files_in
@@ -159,7 +162,9 @@ def pca(
             clip = found[0].paths[0]
         else:
             raise ValueError(f"pca takes images, or one video; got {len(found)} inputs, so run it once per video")
-    out = out or Path("pca.png" if clip is None else "pca.mp4")
+    default = None
+    if out is None:
+        out = default = Path("pca.png" if clip is None else "pca.mp4")
 
     paths_read = images if clip is None else [clip]
     check_places(paths_read, [checked_picture(out) if clip is None else out])
@@ -170,7 +175,7 @@ def pca(
     name, net = runtime.model_for(model)
 
     sheets = FeatureSheets(net, layer=layer, size=side, attention=attention)
-    with console.step_bars() as bars:
+    with keeping_user_files(default), console.step_bars() as bars:
         if clip is None:  # each image is stretched by its own values
             pixels = [SingleImage(path, Reading(stretch=frames.stretch)).frame(0).pixels for path in images]
             facts = sheets.write_images(pixels, [path.name for path in images], out, bars)
@@ -182,7 +187,7 @@ def pca(
 
 def trajectories(
     video: opt.Video,
-    out: OutputImage = Path("trajectories.png"),
+    out: Annotated[Path | None, opt.out_option(IMAGE_HELP, default="trajectories.png")] = None,
     model: opt.DefaultModel = None,
     size: Annotated[str | None, opt.size_option(str(DEFAULT_SIDE))] = None,
     *,
@@ -197,12 +202,17 @@ def trajectories(
     Examples:
       midway-hub trajectories clip.mp4
     """
+    from midway_hub.inference.core.file_guards import keeping_user_files
     from midway_hub.inference.features.trajectories import write_trajectories
+    from midway_hub.media.outputs import check_places, checked_picture
 
     side = opt.size_value(size)
+    (source,) = opt.fetched([video])
+    path = checked_picture(out or "trajectories.png")
+    check_places([source], [path])
     model, net = runtime.model_for(model)
-    with console.step_bars() as bars:
-        facts = write_trajectories(net, opt.fetched([video])[0], out, size=side, progress=bars, **vars(frames))
+    with keeping_user_files(None if out else path), console.step_bars() as bars:
+        facts = write_trajectories(net, source, path, size=side, progress=bars, **vars(frames))
     if as_json:
         console.print_json({"model": model, **facts})
         return
@@ -211,7 +221,7 @@ def trajectories(
     ]
     title = f"Explained variance ({len(facts['moments'])} frame pairs)"
     console.table(title, ("level", "component 1", "component 2"), rows)
-    console.say(f"{out}: trajectories and distances; model {model}")
+    console.say(f"{path}: trajectories and distances; model {model}")
 
 
 def audit(

@@ -81,6 +81,7 @@ def embed(
     """
     from midway_hub.inference.core.array_result import ArrayResult
     from midway_hub.inference.core.feature_table import check_own_columns
+    from midway_hub.inference.core.file_guards import keeping_user_files
     from midway_hub.inference.features import function as feature_functions
     from midway_hub.jobs.embeddings import TABLE_SUFFIX, check_table, extract_embeddings, model_of_table
     from midway_hub.media.outputs import check_places
@@ -107,19 +108,20 @@ def embed(
         _report(result, out, model=name, unit="frame", as_json=as_json, is_table=True)
         return
 
-    out = out or Path("embeddings.npy")
-    ArrayResult.check_path(out)
-    check_places(files, [out])
+    path = out or Path("embeddings.npy")
+    ArrayResult.check_path(path)
+    check_places(files, [path])
     if not overwrite:
-        check_own_columns(out)
+        check_own_columns(path)
     name, net = runtime.model_for(model)
     with console.step_bars() as bars:
         options = {"size": opt.size_value(size), "batch": batch, "skip_broken": skip_broken, **vars(frames)}
         embeddings = feature_functions.embed(
             files[0] if len(files) == 1 else files, model=net, progress=bars, **options
         )
-    embeddings.save(out)
-    show({"model": name, "out": str(out), "shape": embeddings.shape}, as_json=as_json)
+    with keeping_user_files(None if out else path):
+        embeddings.save(path)
+    show({"model": name, "out": str(path), "shape": embeddings.shape}, as_json=as_json)
 
 
 def _has_several_videos(inputs: list[str], *, among_images: bool) -> bool:
@@ -248,13 +250,14 @@ def features(
       midway-hub features photos/ --table photos.csv
     """
     from midway_hub.inference.core.feature_table import check_own_columns, table_path
+    from midway_hub.inference.core.file_guards import model_files
     from midway_hub.inference.core.stored_models import model_of_files
     from midway_hub.inference.features.stages import feature_processor
     from midway_hub.inference.features.tables import save_table
     from midway_hub.jobs.features import extract_features
     from midway_hub.jobs.file_job import model_of_folder
     from midway_hub.jobs.lerobot import extract_lerobot
-    from midway_hub.media.outputs import output_suffix
+    from midway_hub.media.outputs import check_not_inputs, output_suffix
 
     # Check the options before anything is loaded.
     path = Path(out)
@@ -270,6 +273,7 @@ def features(
         raise ValueError(f"--table needs timestamps, which {out} cannot store; use -o {path.stem}.npz")
     if table is not None and table_path(table).resolve().is_relative_to(path.resolve()):
         raise ValueError(f"--table {table} is inside the output folder {out}; choose a path outside it")
+    check_not_inputs([*inputs, *model_files(model)], [path if path.is_file() else None, table])
     if table is not None and not overwrite:
         check_own_columns(table)
     try:
@@ -341,12 +345,15 @@ def motion(
       midway-hub motion videos/ --every 10 --gap 2
       midway-hub motion a.png b.png -o motion.npz
     """
+    from midway_hub.inference.core.file_guards import model_files
     from midway_hub.inference.features.stages import feature_processor
     from midway_hub.jobs.features import extract_motion
     from midway_hub.jobs.file_job import model_of_folder
+    from midway_hub.media.outputs import check_not_inputs
 
     inputs = opt.fetched(inputs)
     path = Path(out)
+    check_not_inputs(model_files(model), [path])
     resumes = path.is_dir() and not overwrite
     stored = model_of_folder(path, find_clips(inputs, CLIPS, parts=True), format) if resumes else None
     name, net = runtime.model_for(model, stored)

@@ -127,6 +127,7 @@ def flow(
       midway-hub flow videos/ -o flow/ --format npy --bidirectional
     """
     from midway_hub._utils.validation import check_integer
+    from midway_hub.inference.core.file_guards import keeping_user_files
     from midway_hub.inference.core.models import get_estimator
     from midway_hub.inference.core.pairs import first_frames
     from midway_hub.inference.core.stored_models import model_of_record
@@ -136,7 +137,7 @@ def flow(
     from midway_hub.inference.flow.writer import write_flow_pair, write_flow_video
     from midway_hub.jobs.records import read_record
     from midway_hub.media.inputs import open_source
-    from midway_hub.media.outputs import output_suffix
+    from midway_hub.media.outputs import check_places, output_suffix
     from midway_hub.media.own_outputs import FLOW_RECORD
     from midway_hub.media.sources import PAIRS, find_clips
     from midway_hub.models.layers.regions import compiles_forward
@@ -149,6 +150,7 @@ def flow(
     source = sources[0]
     is_video = source.kind == "video"
     several = len(sources) > 1
+    is_named = out is not None
     if out is None:
         needs_folder = several or shard or format != "flo" or (bidirectional and is_video)
         out = "flow" if needs_folder else "flow.mp4" if is_video else "flow.png"
@@ -222,7 +224,12 @@ def flow(
         show_job(used, path, result, as_json=as_json)
         return
 
-    with open_source(source, reading) as clip, console.step_bars(enabled=is_video) as bars:
+    check_places(source.paths, [path])
+    with (
+        open_source(source, reading) as clip,
+        keeping_user_files(None if is_named else path),
+        console.step_bars(enabled=is_video) as bars,
+    ):
         if compare is not None:
             comparison = Comparison(nets, options)
             write = partial(comparison.write_video, progress=bars) if is_video else comparison.write_pair

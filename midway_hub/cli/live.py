@@ -83,6 +83,8 @@ def live(
     from midway_hub.app.live.recording import check_outputs
     from midway_hub.app.live.scaling import DISPLAY_SIDE
     from midway_hub.app.live.sources import camera_name
+    from midway_hub.inference.core.file_guards import model_files
+    from midway_hub.media.outputs import check_not_inputs
     from midway_hub.tracking.points.tracks import check_not_fractions
 
     if video is not None and camera is not None:
@@ -108,6 +110,7 @@ def live(
         if out is None and tracks is None:
             out = Path("live.mp4")
         check_outputs(out, tracks, video)
+        check_not_inputs(model_files(model, compare), [tracks])
         queries = [] if points is None else opt.points_of(points)
         check_not_fractions(np.array(queries))
         if tracks is not None and not queries:

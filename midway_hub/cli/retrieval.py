@@ -100,9 +100,9 @@ def search(
     like: Annotated[str, Option(help="The query: a clip, or a moment in it, such as clip.mp4@12.5 or clip.mp4@1:05.")],
     by: Annotated[str, Option(help="Compare by motion, appearance or both.")] = "motion",
     count: Annotated[int, Option(max=MAX_RESULTS, help="Number of moments to return.")] = 10,
-    out: Annotated[Path, opt.out_option("Image of the results, with one row of frames per moment.")] = Path(
-        "moments.jpg"
-    ),
+    out: Annotated[
+        Path | None, opt.out_option("Image of the results, with one row of frames per moment.", default="moments.jpg")
+    ] = None,
     model: Annotated[
         str | None, opt.model_option("Needed only if the index's checkpoint has moved.", default="that of the index")
     ] = None,
@@ -117,6 +117,7 @@ def search(
       midway-hub search index --like clip.mp4@12.5
       midway-hub search index --like clip.mp4 --by appearance
     """
+    from midway_hub.inference.core.file_guards import clip_files, keeping_user_files
     from midway_hub.inference.core.models import warn_if_toy
     from midway_hub.inference.retrieval.index import MomentIndex
     from midway_hub.inference.retrieval.search import clip_and_time
@@ -127,7 +128,7 @@ def search(
     by = "looks" if by == "appearance" else by
     if by not in CRITERIA:
         raise ValueError(f"--by must be motion, appearance or both, got {by!r}")
-    place = checked_picture(out)
+    place = checked_picture(out or "moments.jpg")
     clip, at = clip_and_time(like)
     clip = opt.fetched([clip])[0]
     check_places([clip], [place])
@@ -142,30 +143,34 @@ def search(
 
     found = find(opened, load, clip, at=at, by=by, count=count, reader=reader)  # type: ignore[arg-type]
     spans = [(each.video, each.start, each.end) for each in (found.like, *found.moments)]
+    check_places(clip_files(video for video, _, _ in spans), [place])
     titles = [f"query: {moment_name(spans[0])}"] + [
         f"{number}. {moment_name(span)}, {each.score:.2f}"
         for number, (span, each) in enumerate(zip(spans[1:], found.moments, strict=True), start=1)
     ]
     sentences = [f"The moments most similar to the first row, by {CRITERIA[by]}."]
-    save_picture(moment_rows(zip(titles, spans, strict=True), sentences), place)
+    sheet = moment_rows(zip(titles, spans, strict=True), sentences)
+    with keeping_user_files(None if out else place):
+        save_picture(sheet, place)
     if gone := sum(not Path(each.video).exists() for each in found.moments):
         console.warning(f"{gone} of these videos no longer exist; run `midway-hub index` again to remove them")
     if as_json:
         moments = [asdict(each) for each in found.moments]
-        console.print_json({"model": name, "like": asdict(found.like), "by": by, "moments": moments, "out": str(out)})
+        console.print_json({"model": name, "like": asdict(found.like), "by": by, "moments": moments, "out": str(place)})
         return
     rows = [(each.video, f"{each.start:.2f}", f"{each.end:.2f}", f"{each.score:.3f}") for each in found.moments]
     title = f"Most similar to {moment_name(spans[0])}, by {CRITERIA[by]}"
     console.table(title, ("video", "from (s)", "to (s)", "similarity"), rows)
-    console.say(f"{out}: frames of these moments; model {name}")
+    console.say(f"{place}: frames of these moments; model {name}")
 
 
 def curate(
     index: Index,
     keep: Annotated[float, Option(help="Fraction of the videos to keep, such as 0.2.")],
-    out: Annotated[Path, opt.out_option("A .txt list of the selected videos, which training can read.")] = Path(
-        "curated.txt"
-    ),
+    out: Annotated[
+        Path | None,
+        opt.out_option("A .txt list of the selected videos, which training can read.", default="curated.txt"),
+    ] = None,
     cut: Annotated[
         Path | None, Option(help="Select moments instead of whole videos, and write them to this folder.")
     ] = None,
@@ -189,26 +194,31 @@ def curate(
       midway-hub curate index --keep 0.2
       midway-hub train pretrain RECIPE data.source=videos data.path=curated.txt
     """
+    from midway_hub.inference.core.file_guards import clip_files, keeping_user_files
     from midway_hub.inference.retrieval.curation import curate as select
     from midway_hub.inference.retrieval.curation import cut_out, write_list
     from midway_hub.inference.retrieval.index import MomentIndex
     from midway_hub.inference.retrieval.sheets import curated_sheet
     from midway_hub.media.outputs import check_places, checked_picture, save_picture
 
-    place = checked_picture(preview or out.with_suffix(".jpg"))
-    check_places([], [out, place])
+    listing = out or Path("curated.txt")
+    place = checked_picture(preview or listing.with_suffix(".jpg"))
+    opened = MomentIndex.open(index)
+    check_places(clip_files(opened.videos), [listing, place])
     with console.step_bars() as bars:
-        opened = MomentIndex.open(index)
         candidates = select(opened, keep, moments=cut is not None, progress=bars)
         kept = [each for each in candidates if not each.reason]
         files = [each.video for each in kept]
         if cut is not None:
             clips = cut_out(kept, cut, reader=reader, stretch=opened.stretched, progress=bars)
             files = [str(path.resolve()) for path in clips]
-    write_list(files, out)
+    with keeping_user_files(None if out else listing):
+        write_list(files, listing)
     others = candidates[len(kept) :]
     left_out = [(each.reason, (each.video, each.start, each.end)) for each in others]
-    save_picture(curated_sheet([(each.video, each.start, each.end) for each in kept], left_out), place)
+    sheet = curated_sheet([(each.video, each.start, each.end) for each in kept], left_out)
+    with keeping_user_files(None if preview else place):
+        save_picture(sheet, place)
     nearest = [None if each.nearest is None else kept[each.nearest].video for each in others]
     if as_json:
         rest = [
@@ -222,7 +232,7 @@ def curate(
             }
             for each, video in zip(others, nearest, strict=True)
         ]
-        console.print_json({"out": str(out), "picture": str(place), "kept": files, "left_out": rest})
+        console.print_json({"out": str(listing), "picture": str(place), "kept": files, "left_out": rest})
         return
     rows = [
         (each.video, f"{each.start:.1f}", each.reason, video or "-", f"{each.similarity:.2f}")
@@ -234,4 +244,4 @@ def curate(
     reasons = ", ".join(f"{count} {reason}" for reason, count in Counter(each.reason for each in others).items())
     what = "moments" if cut else "videos"
     console.say(f"{len(kept)} of {len(candidates)} {what} kept" + (f"; not selected: {reasons}" if reasons else ""))
-    console.say(f"{out}: {counted(len(files), 'video')} for training; preview: {place}")
+    console.say(f"{listing}: {counted(len(files), 'video')} for training; preview: {place}")

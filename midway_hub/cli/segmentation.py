@@ -134,6 +134,7 @@ def segment(
       midway-hub segment clip.mp4 --examples labelled/ --save-head my_head
       midway-hub segment other.mp4 --head my_head
     """
+    from midway_hub.inference.core.file_guards import keeping_user_files, model_files
     from midway_hub.inference.core.models import check_head_options, prepared_for, with_head
     from midway_hub.inference.core.stored_models import model_of_head, model_of_record
     from midway_hub.inference.masks.drawing import LabelStyle
@@ -145,6 +146,7 @@ def segment(
     from midway_hub.media.outputs import output_suffix
     from midway_hub.media.sources import Source, find_clips
     from midway_hub.media.video.writer import VIDEO_ENDINGS
+    from midway_hub.segmentation.labels.folder import check_not_examples
 
     check_head_options(head=head, examples=examples, save_head=save_head)
     options = SegmentOptions(
@@ -160,6 +162,7 @@ def segment(
     inputs = opt.fetched(inputs)
     sources = find_clips(inputs).items
     files = [file for source in sources for file in source.paths]
+    is_named = out is not None
     if out is None:
         suffix = "" if len(sources) != 1 or shard else ".png" if sources[0].kind == "image" else ".mp4"
         out = f"segmentation{suffix}"
@@ -178,7 +181,9 @@ def segment(
     if len(sources) != 1 and not to_folder:
         raise ValueError(f"-o {out} is one file, but there are {len(sources)} inputs; use a folder: -o {path.stem}")
     if not to_folder:
-        outputs.check([*inputs, *files], [out, labels])
+        outputs.check([*inputs, *files, *model_files(model, head)], [out, labels])
+        if examples is not None:
+            check_not_examples(examples, [out, outputs.cutout, *outputs.tracks])
 
     # Load the model, and give it the user's classes.
     stored = None
@@ -211,7 +216,11 @@ def segment(
 
     is_video = sources[0].kind == "video"
     options = replace(options, keyframes=keyframes if is_video else 1)
-    with open_source(sources[0], reading) as clip, console.step_bars(enabled=is_video) as bars:
+    with (
+        open_source(sources[0], reading) as clip,
+        keeping_user_files(None if is_named else path),
+        console.step_bars(enabled=is_video) as bars,
+    ):
         results = outputs.writing(midway_hub.segment(clip, model=net, progress=bars, **opt.keywords(options)), clip)
         if is_video:
             facts = write_label_video(results, clip, out, **output)
@@ -243,8 +252,11 @@ def propagate(
     ] = None,
     backward: Annotated[bool, Option("--backward", help="Also follow objects back from their first prompts.")] = False,
     out: Annotated[
-        str, opt.file_or_folder_option("An .mp4 file, or a folder for overlay.mp4 and label maps.")
-    ] = "propagation.mp4",
+        str | None,
+        opt.file_or_folder_option(
+            "An .mp4 file, or a folder for overlay.mp4 and label maps.", default="propagation.mp4"
+        ),
+    ] = None,
     model: opt.DefaultEncoder = None,
     binary_masks: Annotated[
         bool, Option("--binary-masks", help="Read --mask as one object, white on black, with soft edges.")
@@ -309,12 +321,13 @@ def propagate(
       midway-hub propagate clip.mp4 --points 120,80@30 --backward --cutout dog.webm
       midway-hub propagate clip.mp4 --mask first.png --box 1=60,30,200,160@90
     """
+    from midway_hub.inference.core.file_guards import keeping_user_files, model_files
     from midway_hub.inference.masks.drawing import LabelStyle
     from midway_hub.inference.masks.writer import write_objects
     from midway_hub.inference.objects.function import PropagateOptions
     from midway_hub.inference.objects.prompts import split_mask_path
     from midway_hub.media.clip import VideoClip
-    from midway_hub.media.outputs import check_places
+    from midway_hub.media.outputs import check_not_inputs, check_places
 
     options = PropagateOptions(
         mask=mask,
@@ -333,15 +346,20 @@ def propagate(
         batch=batch,
     )
     outputs = masks.outputs()
-    existing = [path for path in (outputs.cutout, *outputs.tracks) if path and Path(path).exists()]
-    check_places([Path(split_mask_path(each)[0]) for each in mask or ()], [out, *existing])
+    default = None
+    if out is None:
+        default = Path("propagation.mp4")
+        out = str(default)
+    inputs = [source, *(split_mask_path(each)[0] for each in mask or ()), *model_files(model)]
+    check_places(inputs, [out])
+    check_not_inputs(inputs, [outputs.cutout, *outputs.tracks])  # these may be inside a new output folder
     options = replace(options, mask=None, box=None, points=None, prompts=options.all_prompts)  # read them only once
     descriptions = [prompt.mask.description for prompt in options.prompts if prompt.mask is not None]
     look = LabelStyle(opacity=opacity, legend=legend)
     with VideoClip.open(opt.fetched([source])[0], frames.reading()) as clip:
         is_tracked = options.protocol_mask(clip) is None
         name, net = runtime.model_for(model)
-        with console.download_lines(), console.step_bars() as bars:
+        with keeping_user_files(default), console.download_lines(), console.step_bars() as bars:
             results = midway_hub.propagate(clip, model=net, progress=bars, **opt.keywords(options))
             facts = write_objects(results, clip, out, look, outputs=outputs, fps=fps)
         if descriptions:
@@ -392,15 +410,18 @@ def segment_motion(
     Examples:
       midway-hub segment-motion clip.mp4
     """
+    from midway_hub.inference.core.file_guards import model_files
     from midway_hub.inference.masks.writer import write_moving_objects
     from midway_hub.inference.moving.function import get_motion_model
     from midway_hub.inference.moving.options import MovingOptions
     from midway_hub.media.clip import VideoClip
+    from midway_hub.media.outputs import check_not_inputs
     from midway_hub.models.running.auxiliary import auxiliary_of
     from midway_hub.models.storage.default_heads import name_with_default_heads
 
     options = MovingOptions(opt.size_value(size), keyframes, method, batch=batch)
     outputs = masks.outputs()
+    check_not_inputs(model_files(model, flow), outputs.tracks)
     with VideoClip.open(opt.fetched([video])[0], frames.reading()) as clip:
         with console.download_lines():
             net, name = get_motion_model(model, options, **vars(runtime), warn=console.warning)

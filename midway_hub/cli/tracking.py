@@ -131,19 +131,27 @@ def track(
       midway-hub track clip.mp4 --grid 20 --tracks tracks.csv
       midway-hub track clip.mp4 --mask dog.png --query-frame 30 --backward
     """
+    from midway_hub.inference.core.file_guards import keeping_user_files, model_files
     from midway_hub.inference.core.models import prepared_for
+    from midway_hub.inference.objects.prompts import split_mask_path
     from midway_hub.inference.points.drawing import TrackStyle
     from midway_hub.inference.points.function import TrackingOptions
     from midway_hub.inference.points.writer import write_tracks
     from midway_hub.media.clip import VideoClip
     from midway_hub.media.outputs import check_places
+    from midway_hub.media.own_outputs import FIT_RECORD
     from midway_hub.tracking.points.queries import is_points_file, parse_queries
 
+    default = None
     if out is None and tracks is None:
-        out = Path("tracks.mp4")
+        out = default = Path("tracks.mp4")
     if out is not None and out.suffix.lower() in COORDINATE_SUFFIXES:
         raise ValueError(f"-o is the video of the tracks; to write coordinates, use --tracks {out}")
-    check_places([*filter(is_points_file, points or ()), *(mask or ())], (out, tracks))
+    masks = (split_mask_path(each)[0] for each in mask or ())
+    inputs = [video, *filter(is_points_file, points or ()), *masks, *model_files(model, features)]
+    if fitted is not None:
+        inputs.append(fitted / FIT_RECORD)
+    check_places(inputs, (out, tracks))
     default_frame = frames.start if query_frame is None else query_frame
     queries = parse_queries(points, default_frame=default_frame) if points else None
     options = TrackingOptions(
@@ -172,18 +180,19 @@ def track(
 
         if frames.start or frames.end:
             raise ValueError("--from tracks through all fitted frames; pass --start and --frames to fit-video instead")
-        facts = write_fitted_tracks(
-            fitted,
-            source,
-            out,
-            points=queries,
-            grid=grid,
-            mask=mask,
-            query_frame=default_frame,
-            tracks_out=tracks,
-            reader=frames.reader,
-            look=look,
-        )
+        with keeping_user_files(default):
+            facts = write_fitted_tracks(
+                fitted,
+                source,
+                out,
+                points=queries,
+                grid=grid,
+                mask=mask,
+                query_frame=default_frame,
+                tracks_out=tracks,
+                reader=frames.reader,
+                look=look,
+            )
         show({"model": str(fitted), **facts}, as_json=as_json)
         return
 
@@ -193,7 +202,7 @@ def track(
     if method == "flow":
         net, name = prepared_for("flow", net, name, warn=console.warning)
     encoder = None if features is None else runtime.load(features)
-    with VideoClip.open(source, frames.reading()) as clip, console.step_bars() as bars:
+    with VideoClip.open(source, frames.reading()) as clip, keeping_user_files(default), console.step_bars() as bars:
         results = midway_hub.track(clip, model=net, features=encoder, progress=bars, **opt.keywords(options))
         facts = write_tracks(results, clip, out, look, tracks_out=tracks)
     show({"model": name, **facts}, as_json=as_json)

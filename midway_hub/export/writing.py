@@ -18,6 +18,8 @@ from midway_hub._utils.telemetry import disable_telemetry
 from midway_hub.export.parts import PartOfNetwork
 from midway_hub.export.runtime import KEY, About, format_of, load
 from midway_hub.hub.credits import encoder_origin, merged
+from midway_hub.inference.core.file_guards import keeping_user_files, model_files
+from midway_hub.media.outputs import check_not_inputs
 from midway_hub.models.network import MidwayNetwork
 
 TOLERANCE = 1e-3  # largest difference from PyTorch, relative to the largest value
@@ -76,6 +78,7 @@ def export_part(
     disable_telemetry()  # torch's exporter may import ONNX Runtime too
     about = describe(module, size, source)
     files = [out, out.with_suffix(".bin")] if form == "openvino" else [out]
+    check_not_inputs(model_files(source), files)
     with torch.no_grad(), warnings.catch_warnings(), whole_file(out) as finished:
         partial = finished.with_suffix(out.suffix)  # the runtimes choose the format by it
         warnings.simplefilter("ignore")  # of torch's own code
@@ -98,7 +101,8 @@ def export_part(
             )
             raise ValueError(f"{why}: the error is {off:.2g} of the largest output value")
         if form == "openvino":
-            publish(partial.with_suffix(".bin"), files[1])
+            with keeping_user_files(files[1]):
+                publish(partial.with_suffix(".bin"), files[1])
         partial.rename(finished)
         progress("exporting", 3, 3)
     return {

@@ -27,16 +27,37 @@ def check_places(inputs: Iterable[str | Path], outputs: Iterable[str | Path | No
         PermissionError: It is read-only.
     """
     paths = [Path(path) for path in outputs if path]
-    read = {Path(path).resolve() for path in inputs} if any(map(Path.exists, paths)) else set()
+    check_not_inputs(inputs, paths)
     written = set()
     for path in paths:
         need_folder(path)
-        if path.resolve() in read:
-            raise ValueError(f"the output would overwrite the input {path}; choose another name")
         if path.resolve() in written:
             raise ValueError(f"two outputs would be written to {path}; choose another name for one of them")
         written.add(path.resolve())
     _check_writable(paths)
+
+
+def check_not_inputs(inputs: Iterable[str | Path], outputs: Iterable[str | Path | None]) -> None:
+    """Do only the first check of `check_places`, for outputs whose folder may be missing or read-only."""
+    if replaced := replaced_inputs(inputs, outputs):
+        raise ValueError(f"the output would overwrite the input {replaced[0]}; choose another name")
+
+
+def replaced_inputs(inputs: Iterable[str | Path], outputs: Iterable[str | Path | None]) -> list[Path]:
+    """Return the outputs that are also inputs. The inputs are iterated only if an output exists."""
+    existing = [Path(path) for path in outputs if path and Path(path).exists()]
+    if not existing:
+        return []
+
+    read = {os.path.realpath(path) for path in inputs}
+    in_any_case = {path.casefold(): path for path in read}  # macOS takes a.png and A.PNG for one file
+
+    def is_read(path: Path) -> bool:
+        real = os.path.realpath(path)
+        similar = in_any_case.get(real.casefold())
+        return real in read or (similar is not None and Path(similar).exists() and path.samefile(similar))
+
+    return [*filter(is_read, existing)]
 
 
 def check_files(outputs: Iterable[str | Path | None]) -> None:

@@ -482,7 +482,9 @@ def _show_plan(plan: Plan, *, as_json: bool) -> None:
 @command(app, panel="Results")
 def report(
     run_dir: RunDir,
-    out: Annotated[Path | None, typer.Option("--out", "-o", help="Output file. Default: RUN_DIR/report.html.")] = None,
+    out: Annotated[
+        Path | None, typer.Option("--out", "-o", help="An .html file. Default: RUN_DIR/report.html.")
+    ] = None,
 ) -> None:
     """Write a run's HTML report: curves, sample crops and incidents.
 

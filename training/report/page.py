@@ -32,7 +32,12 @@ def write_report(
 
     Returns:
         The path of the report. The file is self-contained, so it can be sent by email.
+
+    Raises:
+        ValueError: `out` is not an .html file.
     """
+    if out is not None and Path(out).suffix.lower() not in (".html", ".htm"):
+        raise ValueError(f"unsupported extension of {out}; the report is written as .html")
     record = read_run(run_dir)
 
     # Resumes and incidents are listed in a table, and marked in every plot

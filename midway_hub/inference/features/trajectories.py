@@ -48,9 +48,9 @@ def write_trajectories(
         ValueError: An unknown extension, fewer than three frames, too many of them, or no dynamics.
     """
     destination = checked_picture(out)
-    check_places([video], [out])
     reading = Reading(every, reader=reader, stretch=stretch, sample_fps=sample_fps, frame_rate=frame_rate)
     with VideoClip.open(video, reading) as clip:
+        check_places(clip.files, [out])
         total = len(clip.numbers) - 1
         if total < 2:
             raise ValueError(f"{video} gives {total + 1} frames; a trajectory needs at least 3")

@@ -9,6 +9,7 @@ import numpy as np
 from PIL import Image
 
 from midway_hub._utils.threads import map_in_threads
+from midway_hub.inference.core.file_guards import keeping_user_files
 from midway_hub.inference.core.writer import Facts, StrPath, joined_notes
 from midway_hub.inference.flow.drawing import ColourScale, FlowStyle, common_scale
 from midway_hub.media.clip import Clip
@@ -73,7 +74,7 @@ def write_flow_pair(
         inputs: The files that must not be replaced.
         out: An array file (.flo .pfm .flo5 .npy .npz), or a colour-coded image (.png .jpg .webp).
         look: How images are drawn.
-        bidirectional: Also write the `backward_files`.
+        bidirectional: Also write the `backward_files`. A user's files of these names are moved aside.
         kitti: Write a .png in KITTI's 16-bit flow format.
         preview: Where to write a colour-coded image as well.
     """
@@ -86,7 +87,8 @@ def write_flow_pair(
 
     (result,) = results
     largest = look.largest or common_scale([result.flow])
-    write_flow_files(result, files, backward, look=look, largest=largest)
+    with keeping_user_files(*backward):
+        write_flow_files(result, files, backward, look=look, largest=largest)
 
     tally = Tally()
     tally.add(result)

@@ -5,6 +5,7 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from midway_hub._utils.messages import some_of
 from midway_hub._utils.urls import redact_urls
 from midway_hub.media.finding import files_in
 from midway_hub.media.natural_order import natural_key
+from midway_hub.media.outputs import check_not_inputs, replaced_inputs
 from midway_hub.media.splits import SPLITS, splits_of_folders, without_held_out
 from midway_hub.media.text import read_lines
 from midway_hub.segmentation.labels import coco, label_studio, labelme
@@ -135,18 +137,38 @@ def open_training_folder(root: Path, *, classes_from: Path | None = None) -> Lab
     return replace(folder, samples=tuple(without_held_out(samples, splits, root)))
 
 
+def check_not_examples(root: Path, outputs: Sequence[str | Path | None]) -> None:
+    """Raise a ValueError if an output would replace a labelled image, its labels, or a list of classes or splits."""
+    files = _list_files(root)
+    class_files = [path for path in files if path.name.lower() in (*CLASS_FILES, labelme.EXPORTED_NAMES)]
+    shared = (path for folder in _class_folders(root) for path in _class_files_in(folder))
+    check_not_inputs(chain(class_files, shared, files_in(root / VOC_LISTS, (".txt",))), outputs)
+
+    if replaced_inputs(files, outputs):  # it may be an earlier output, which only reading all labels can tell
+        samples = open_label_folder(root, warn_of_splits=False).samples
+        check_not_inputs((path for sample in samples for path in (sample.image, sample.annotation)), outputs)
+
+
 def folder_class_file(root: Path) -> ClassFile:
     """Read the class file of a folder of masks. A split such as `val` may share that of its parent, or of `train`.
 
     Raises:
         ValueError: The file is malformed.
     """
-    parent = root.absolute().parent
-    shared = (parent, parent / "train") if root.name.lower() in SPLITS else ()
-    for folder in (root, root / "labels", *shared):
-        if files := [path for path in files_in(folder, CLASS_SUFFIXES) if path.name.lower() in CLASS_FILES]:
+    for folder in _class_folders(root):
+        if files := _class_files_in(folder):
             return read_classes(files, CLASS_FILES)
     return ClassFile()
+
+
+def _class_folders(root: Path) -> tuple[Path, ...]:
+    parent = root.absolute().parent
+    shared = (parent, parent / "train") if root.name.lower() in SPLITS else ()
+    return (root, root / "labels", *shared)
+
+
+def _class_files_in(folder: Path) -> list[Path]:
+    return [path for path in files_in(folder, CLASS_SUFFIXES) if path.name.lower() in CLASS_FILES]
 
 
 def _warn_of_class_files(root: Path) -> None:
@@ -167,8 +189,7 @@ def _list_files(root: Path) -> list[Path]:
     images = files_in(root / "images")
     labels = files_in(root / "labels")
     if images and labels:
-        lists = [path for folder in (root, root / "labels") for path in files_in(folder, CLASS_SUFFIXES)]
-        return [*images, *labels, *(path for path in lists if path.name.lower() in CLASS_FILES)]
+        return [*images, *labels, *_class_files_in(root), *_class_files_in(root / "labels")]
     return sorted(path for path in files_below(root, links_last=True) if is_relevant(root, path))
 
 

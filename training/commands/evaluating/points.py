@@ -211,7 +211,9 @@ def _trackers(
 
 @command(writing, panel="Data")
 def write_tapvid(
-    out: Annotated[Path, typer.Option("--out", "-o", help="Output file.")] = Path("scenes.pkl"),
+    out: Annotated[
+        Path | None, typer.Option("--out", "-o", help="Output file: .pkl or .pickle.", show_default="scenes.pkl")
+    ] = None,
     dataset: Annotated[str, typer.Option(help=WORLDS_HELP)] = WORLD,
     *,
     data: PointClips,
@@ -222,10 +224,14 @@ def write_tapvid(
 
     Example: write-tapvid -o scenes.pkl --scenes 4 --scene-size 256x256
     """
+    from midway_hub.inference.core.file_guards import keeping_user_files
     from midway_hub.training.evaluation.tapvid_data import write_world_pickle
 
+    path = out or Path("scenes.pkl")
+    if path.suffix.lower() not in (".pkl", ".pickle"):
+        raise ValueError(f"unsupported extension of {path}; the clips are written as .pkl or .pickle")
     videos = data.clips(dataset)
-    with console.step_bars() as bars:
-        write_world_pickle(videos, out, progress=bars)
+    with keeping_user_files(None if out else path), console.step_bars() as bars:
+        write_world_pickle(videos, path, progress=bars)
     shape = f"{data.clip_frames} frames and {data.clip_points} points each"
-    console.say(f"{out}: {len(videos)} videos, {shape}, {videos.fps:g} fps")
+    console.say(f"{path}: {len(videos)} videos, {shape}, {videos.fps:g} fps")
