@@ -20,6 +20,7 @@ from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.models.processing.validation import check_values
 from midway_hub.models.storage.loading import align
 from midway_hub.models.storage.weight_checks import check_keys
+from midway_hub.models.storage.wrappers import check_loadable, tensor_shapes
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 
 TIMM = "timm"
@@ -127,6 +128,8 @@ class MotionSegmenter(PreTrainedModel):
 
     def save_pretrained(self, folder: str | Path, **kwargs: Any) -> None:  # type: ignore[override]
         """Write weights and configuration into a folder, replacing the weights of an earlier save."""
+        if kwargs.get("state_dict") is not None:
+            check_loadable(kwargs["state_dict"], tensor_shapes(self.state_dict()))
         with without_bars():
             save_replacing(super().save_pretrained, folder, self.config.model_type, self._modules, **kwargs)
 

@@ -176,7 +176,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
         Args:
             save_directory: The folder; it is created if necessary.
             is_main_process: Whether this process writes the files, in distributed training.
-            state_dict: The tensors to save; default: the network's.
+            state_dict: The tensors to save, under the network's own keys; default: the network's.
             push_to_hub: Also upload the folder, to the repository `repo_id`; default: the folder's name.
             max_shard_size: Largest size of one weight file, in bytes or such as `"2GB"`.
             variant: A name for these weights, such as `"fp16"` for `model.fp16.safetensors`; other variants are kept.
@@ -190,8 +190,9 @@ class MidwayPreTrainedModel(PreTrainedModel):
                 adapter that this model does not have.
             OSError: The folder cannot be written, or the upload fails.
             ValueError: `include_encoder` is set for an external encoder other than DINOv2-small and DINO ViT-S/16; an
-                encoder has a `head` that is not an `nn.Linear`; or layers were wrapped or replaced, so that their keys
-                would not load. Parts that `torch.compile` has wrapped are saved as if it had not.
+                encoder has a `head` that is not an `nn.Linear`; or the keys would not load, because layers were
+                wrapped, replaced or added, or because `state_dict` is incomplete or a wrapper's.
+                Parts that `torch.compile` has wrapped are saved as if it had not.
 
         Note:
             A finetuned DINO ViT-S/16 or DINOv2-small is saved as the checkpoint's own encoder, so that it loads without

@@ -12,7 +12,7 @@ import pytest
 import torch
 from hub_client import RemoteError, small_network
 from huggingface_hub import HfApi, ModelCard, hf_hub_download
-from safetensors.torch import load_file, save_file
+from safetensors.torch import save_file
 from transformers import Dinov2Config, Dinov2Model, PreTrainedModel
 from transformers.utils import PushToHubMixin
 
@@ -130,7 +130,8 @@ def test_ignore_mismatched_sizes(net, saved, caplog):
 
 def test_key_mapping(net, tmp_path):
     state = {key.replace("student.", "backbone."): value for key, value in net.state_dict().items()}
-    net.save_pretrained(tmp_path, state_dict=state)
+    net.config.save_pretrained(tmp_path)
+    save_file(state, tmp_path / "model.safetensors", {"format": "pt"})
     assert same(net, load(tmp_path, key_mapping={"^backbone": "student"}))
 
 
@@ -226,8 +227,10 @@ def test_save_argument_works(net, tmp_path, name):
 
 
 def test_state_dict(net, tmp_path):
-    net.save_pretrained(tmp_path, state_dict={"student.cls_token": net.student.cls_token.data})
-    assert list(load_file(tmp_path / "model.safetensors")) == ["student.cls_token"]
+    other = small_network()
+    other.student.cls_token.data += 1
+    net.save_pretrained(tmp_path, state_dict=other.state_dict())
+    assert same(other, load(tmp_path))
 
 
 @pytest.mark.parametrize("variant", [None, "v2"])

@@ -14,6 +14,7 @@ from midway_hub.models.encoders.libraries import check_timm_name
 from midway_hub.models.outputs import Features
 from midway_hub.models.processing import IMAGENET
 from midway_hub.models.processing.validation import check_values
+from midway_hub.models.storage.wrappers import check_loadable, tensor_shapes
 
 OUTPUT_STRIDES = (8, 16, 32)
 
@@ -65,6 +66,8 @@ class ConvNetwork(PreTrainedModel):
 
     def save_pretrained(self, save_directory: str | Path, **kwargs: Any) -> None:  # type: ignore[override]
         """Write weights and configuration into a folder, replacing the weights of an earlier save."""
+        if kwargs.get("state_dict") is not None:
+            check_loadable(kwargs["state_dict"], tensor_shapes(self.state_dict()))
         save_replacing(super().save_pretrained, save_directory, self.config.model_type, self._modules, **kwargs)
 
     def maps(self, images: Tensor) -> list[Tensor]:

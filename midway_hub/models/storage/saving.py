@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from midway_hub.hub.credits import encoder_origin, merged, write_credits
 from midway_hub.hub.weight_files import (
+    CARD,
     PREPROCESSOR,
     check_replaceable,
     relative_source,
@@ -58,7 +59,7 @@ def save_model(
     is_adapter = getattr(model, "_hf_peft_config_loaded", False)
     if is_adapter:  # only that is saved, under the keys by which `load_adapter` finds its layers
         tensors = dict(model.state_dict() if state_dict is None else state_dict)
-    elif state_dict is None or state_dict.keys() >= dict(model.named_parameters()).keys():  # not the caller's own keys
+    if is_main_process or state_dict != {}:  # FSDP may gather the state in the main process alone
         _check_keys(model, config, tensors)
     if include_encoder and config.encoder is not None:
         if not is_importable(config):
@@ -94,7 +95,7 @@ def save_model(
     write_credits(directory, merged(model.origins, [encoder_origin(source)] if source else []))
     if is_adapter:
         write_tags(model, directory)
-    elif model.saves_card:
+    elif model.saves_card or (model._stale_heads() and (directory / CARD).is_file()):
         renew_card(directory)
 
 
@@ -133,6 +134,12 @@ def _check_keys(model: Any, config: MidwayConfig, tensors: dict[str, Tensor]) ->
     """Refuse tensors that do not fit the network that loading builds from `config`. A subclass may add its own."""
     if getattr(model, "is_quantized", False):  # transformers' quantisers store and load keys of their own
         return
+    if getattr(model, "_hf_peft_config_loaded", False):  # transformers picks an adapter's tensors by its name
+        names = set(model.active_adapters())
+        own = {key: each for key, each in model.named_parameters() if not names.isdisjoint(key.split("."))}
+        check_loadable({key: tensor for key, tensor in tensors.items() if key in own}, tensor_shapes(own))
+        return
+
     config = copy.deepcopy(config)
     config.stored_weights = StoredWeights({}, "this model", strict=False)  # so that no encoder is downloaded
     own_class = next(each for each in type(model).__mro__ if each.__module__.startswith("midway_hub.models."))
@@ -141,10 +148,13 @@ def _check_keys(model: Any, config: MidwayConfig, tensors: dict[str, Tensor]) ->
     if submodule_state(tensors, f"student.{WRAPPED}") and isinstance(model.student, ExternalEncoder):
         expected |= {f"student.{WRAPPED}{key}": shape for key, shape in model.student.original_shapes.items()}
 
-    # Loading builds an encoder's `head` from its weights. Modules beside the network's parts are the caller's to load.
-    parts = tuple(f"{name}." for name in NETWORK_PARTS) if type(model) is own_class else ()
-    in_parts = {key for key in tensors if key.startswith(parts) and key.split(".")[1] != "head"}
-    check_loadable({key: tensor for key, tensor in tensors.items() if key in expected or key in in_parts}, expected)
+    # Loading builds an encoder's `head` from its weights, and a subclass builds the layers that it adds.
+    added = {"student.head", "teacher.head"}
+    if type(model) is not own_class:
+        added |= {*model._modules, *model._parameters, *model._buffers}
+    prefixes = tuple(f"{name}." for name in added)
+    checked = {key: each for key, each in tensors.items() if key in expected or not f"{key}.".startswith(prefixes)}
+    check_loadable(checked, expected)
 
 
 def _check_classifiers(model: Any) -> None:

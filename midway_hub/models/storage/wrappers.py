@@ -47,5 +47,6 @@ def check_loadable(tensors: Mapping[str, Tensor], expected: Mapping[str, Shape])
         raise ValueError(
             f"the saved weights would not load, so nothing was saved. The model and its configuration differ in "
             f"{some_of(differing)}. Undo what has wrapped, replaced or extended these layers, such as DataParallel, "
-            "pruning or an adapter that is not merged, or save with torch.save(net.state_dict(), FILE)"
+            "pruning or an adapter that is not merged, or save with torch.save(net.state_dict(), FILE). A state_dict "
+            "that you pass must be the whole network's, without the prefix of a wrapper such as DDP"
         )

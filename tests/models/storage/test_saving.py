@@ -69,7 +69,7 @@ def test_damaged_weights_are_replaced(folder, minimal_net):
 
 
 def test_own_tensors_are_saved_again(folder):
-    net = MidwayNetwork.from_pretrained(folder)
+    net = type("Subclass", (MidwayNetwork,), {}).from_pretrained(folder)
     net.logit_scale = torch.nn.Parameter(torch.ones(1))
     net.register_buffer("prototypes", torch.zeros(3))
     net.save_pretrained(folder)

@@ -10,6 +10,7 @@ from torch.nn.utils import parametrizations, prune
 from torch.testing import assert_close
 
 from midway_hub import MidwayConfig, MidwayNetwork
+from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.models.storage.identity import network_identity
 
 HEAD = {"classes": ("a", "b"), "palette": ((1, 1, 1), (2, 2, 2))}
@@ -132,3 +133,57 @@ def test_wrapped_head_leaves_the_saved_head(tmp_path):
     with pytest.raises(ValueError, match=f"{name}.weight"):
         net.save_head("segmentation", tmp_path)
     assert contents(tmp_path) == before
+
+
+OTHER_STATES = {
+    "of a wrapper": lambda net: nn.DataParallel(net).state_dict(),
+    "of a model around it": lambda net: nn.ModuleDict({"backbone": net}).state_dict(),
+    "of a part": lambda net: net.student.state_dict(prefix="student."),
+    "with a further key": lambda net: {**net.state_dict(), "step": torch.zeros(1)},
+    "empty": lambda net: {},
+}
+
+
+@pytest.mark.parametrize("state", OTHER_STATES)
+@pytest.mark.parametrize("is_published", [False, True])
+def test_other_state_leaves_the_checkpoint(is_published, state, tmp_path):
+    net = MidwayNetwork(MidwayConfig(**WARPING)) if is_published else make_minimal_net()
+    net.save_pretrained(tmp_path)
+    before = contents(tmp_path)
+    with pytest.raises(ValueError, match="step" if state == "with a further key" else r"(student|dynamics|teacher)\."):
+        net.save_pretrained(tmp_path, state_dict=OTHER_STATES[state](net))
+    assert contents(tmp_path) == before
+
+
+@pytest.mark.parametrize("kind", ["subclass", "adapter", "encoder alone", "convolutional"])
+def test_wrapped_state_of_other_models_is_refused(kind, tmp_path):
+    if kind == "subclass":
+        net = type("Subclass", (MidwayNetwork,), {})(make_minimal_net().config)
+    elif kind == "adapter":
+        net = make_minimal_net()
+        net.add_adapter(LoraConfig(**LORA))
+    elif kind == "encoder alone":
+        net = MidwayNetwork.from_pretrained("timm:test_vit@untrained")
+    else:
+        net = ConvNetwork(ConvConfig(timm="test_resnet"))
+    net.save_pretrained(tmp_path, state_dict=net.state_dict())
+    before = contents(tmp_path)
+    with pytest.raises(ValueError, match=r"(student|body)\."):
+        net.save_pretrained(tmp_path, state_dict=nn.DataParallel(net).state_dict())
+    assert contents(tmp_path) == before
+
+
+@pytest.mark.parametrize("probe", [nn.Linear(2, 2), nn.Parameter(torch.zeros(2))], ids=["layer", "parameter"])
+def test_added_probe_leaves_the_checkpoint(probe, tmp_path):
+    net = make_minimal_net()
+    net.save_pretrained(tmp_path)
+    before = contents(tmp_path)
+    net.probe = probe
+    with pytest.raises(ValueError, match="probe"):
+        net.save_pretrained(tmp_path)
+    assert contents(tmp_path) == before
+
+
+def test_other_processes_need_no_state(tmp_path):
+    make_minimal_net().save_pretrained(tmp_path, is_main_process=False, state_dict={})
+    assert contents(tmp_path) == {}
