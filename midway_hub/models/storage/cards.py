@@ -89,10 +89,18 @@ def write_model_card(directory: str | Path, *, base: str | None = None) -> Path:
 
 
 def renew_card(directory: Path) -> None:
-    """Write the card of a saved network, unless its folder has one of a person or of a training run."""
-    card = directory / CARD
-    if not card.exists() or (not is_handwritten(card) and NETWORK_TITLE.encode() in card.read_bytes().splitlines()):
-        write_text(card, generated_card(directory))
+    """Write the card of a saved network, unless its folder has one to keep; see `is_kept`."""
+    if not is_kept(directory / CARD):
+        write_text(directory / CARD, generated_card(directory))
+
+
+def is_kept(card: Path) -> bool:
+    """Return whether a card is a person's, or a training run's whose heads all still work."""
+    if is_handwritten(card):
+        return True
+    if not card.is_file() or read_object(card.with_name(CONFIG)).get("stale_heads"):
+        return False
+    return {NETWORK_TITLE.encode(), HEAD_TITLE.encode()}.isdisjoint(card.read_bytes().splitlines())
 
 
 def generated_card(directory: Path, *, base: str | None = None) -> str:
@@ -123,9 +131,15 @@ def credit_lines(origins: Iterable[Origin]) -> list[str]:
 def _network_sections(config: dict[str, Any], directory: Path) -> list[str]:
     keys = [key for key in _ARCHITECTURE if key in config and not (config.get("encoder") and key in _OWN_ENCODER_ONLY)]
     architecture = [(markdown_code(key), markdown_code(config[key])) for key in keys]
+    stale = [task for task in HEAD_TASKS if task in config.get("stale_heads", ())]
+    warning = (
+        f"> **The encoder was finetuned** without the heads for {' and '.join(stale)}. They no longer fit its "
+        "features, and raise `IncompatibleHeadError` until you train or replace them."
+    )
     return [
         NETWORK_TITLE,
         "A video model for features, motion latents and the outputs of any attached heads. Saved with midway_hub.",
+        warning if stale else "",
         "## Loading",
         markdown_block(f"pip install {SOURCE}", "bash"),
         markdown_block(_LOAD_CLASSIFIER if config.get("labels_of") == "video" else _LOAD_NETWORK, "python"),
@@ -156,7 +170,9 @@ def head_facts(config: dict[str, Any]) -> dict[str, str]:
 
 
 def _describe_heads(config: dict[str, Any]) -> dict[str, str]:
-    tasks = [task for task in HEAD_TASKS if config.get(f"{task}_head") is not None]
+    """Describe the heads that work, which excludes those that a finetuning has left behind."""
+    stale = config.get("stale_heads", ())
+    tasks = [task for task in HEAD_TASKS if config.get(f"{task}_head") is not None and task not in stale]
     if not tasks:
         return {}
     from midway_hub.models.heads.base import head_config  # imports torch, which resolving and downloading do not need

@@ -33,7 +33,7 @@ from midway_hub.hub.weight_files import (
     weight_names,
 )
 from midway_hub.models.encoders.config import FrozenEncoderConfig
-from midway_hub.models.storage.cards import HEAD_TITLE, NETWORK_TITLE, credit_lines, generated_card, is_handwritten
+from midway_hub.models.storage.cards import credit_lines, generated_card, is_handwritten, is_kept
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -216,12 +216,12 @@ def hub_client(repo_id: str, token: str | bool | None) -> Iterator[HfApi]:
 
 def _local_card(directory: Path, base: str | None) -> str:
     """Return the folder's card if a person or a training run wrote it; otherwise generate one from its files."""
-    if not (directory / CARD).is_file():
+    if not is_kept(directory / CARD):
         return generated_card(directory, base=base)
     card = _read_card(directory / CARD)
     if is_handwritten(directory / CARD):
         return card
-    if base is not None or {NETWORK_TITLE, HEAD_TITLE} & set(card.splitlines()):
+    if base is not None:
         return generated_card(directory, base=base)
 
     # Keep a training run's card, which is more detailed, but credit the weights that were added after the run.

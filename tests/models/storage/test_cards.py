@@ -8,6 +8,7 @@ import pytest
 import torch
 from huggingface_hub import ModelCard
 from locations import ROOT, SHARED
+from tiny_networks import make_net_with_heads
 
 from midway_hub import registry
 from midway_hub.hub import WeightsNotFoundError
@@ -184,3 +185,21 @@ def test_folder_without_network_is_refused(tmp_path: Path) -> None:
 def test_unknown_base_is_refused(saved: Path) -> None:
     with pytest.raises(UnknownModelError, match="no checkpoint named 'midway_none'"):
         write_model_card(saved, base="midway_none")
+
+
+@pytest.mark.filterwarnings("ignore:Training the encoder")
+@pytest.mark.parametrize("earlier", ["none", "generated", "of a run"])
+def test_card_omits_heads_that_were_left_behind(earlier: str, tmp_path: Path) -> None:
+    make_net_with_heads().save_pretrained(tmp_path)
+    assert {"flow head", "segmentation head"} <= dict(rows_below(cards.generated_card(tmp_path), "## Arch")).keys()
+    assert "finetuned" not in cards.generated_card(tmp_path)
+    if earlier != "none":
+        text = cards.generated_card(tmp_path) if earlier == "generated" else f"{cards.MARKER}\n# A run\n"
+        (tmp_path / "README.md").write_text(text, encoding="utf-8")
+
+    net = MidwayNetwork.from_pretrained(tmp_path).unfreeze_encoder(1)
+    net.encoder().norm.weight.data += 0.1
+    net.save_pretrained(tmp_path)
+    card = (write_model_card(tmp_path) if earlier == "none" else tmp_path / "README.md").read_text(encoding="utf-8")
+    assert "finetuned" in card
+    assert {"flow head", "segmentation head"}.isdisjoint(dict(rows_below(card, "## Architecture")))
