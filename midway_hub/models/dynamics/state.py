@@ -15,7 +15,7 @@ from torch import Tensor
 from midway_hub._utils.files.atomic import refuse_irregular, whole_file
 from midway_hub._utils.files.json import load_json
 from midway_hub._utils.records import TensorRecord
-from midway_hub.models.fingerprints import is_same_fingerprint
+from midway_hub.models.fingerprints import are_same_digests, is_same_fingerprint
 
 KIND = "rollout_state"  # the key of a file's metadata
 FORMAT = 1  # goes up when the contents of a file change their meaning
@@ -39,6 +39,7 @@ class RolloutState(TensorRecord):
         predicted: What is fed back of the finest levels, each (B, 1+N, D). Warping dynamics have none.
         displacement: With warping dynamics, how far each motion token has moved, (B, M, 2) in patches.
         is_loaded: Whether it was read from a file. Only then does `rollout` compare `weights` with its network.
+        digests: The `sample_digests` of the same weights; empty if they were not recorded.
     """
 
     model: str
@@ -50,6 +51,7 @@ class RolloutState(TensorRecord):
     predicted: tuple[Tensor, ...] = field(default=(), repr=False)
     displacement: Tensor | None = field(default=None, repr=False)
     is_loaded: bool = field(default=False, repr=False)
+    digests: str = field(default="", repr=False)
 
     def __len__(self) -> int:
         return len(self.frames)
@@ -88,7 +90,7 @@ class RolloutState(TensorRecord):
         loaded = [part for part in parts if part.is_loaded and part.weights]
         first = (loaded or parts)[0]
         for part in loaded[1:]:
-            if not is_same_fingerprint(torch.tensor(part.weights), torch.tensor(first.weights)):
+            if not part.has_weights(torch.tensor(first.weights), first.digests):
                 raise ValueError(f"the stored states came from different weights, of {first.model} and {part.model}")
 
         frames: list[int] = []
@@ -103,6 +105,10 @@ class RolloutState(TensorRecord):
             predicted=tuple(map(torch.cat, zip(*(part.predicted for part in parts), strict=True))),
             displacement=None if first.displacement is None else torch.cat([part.displacement for part in parts]),
         )
+
+    def has_weights(self, fingerprint: Tensor, digests: str) -> bool:
+        """Return whether the weights with this fingerprint and these `sample_digests` started the state."""
+        return is_same_fingerprint(torch.tensor(self.weights), fingerprint) and are_same_digests(self.digests, digests)
 
     @property
     def _width(self) -> int:
@@ -152,6 +158,7 @@ class RolloutState(TensorRecord):
             tensors["displacement"] = self.displacement
 
         header = {"format": FORMAT, "model": self.model, "grid": self.grid, "blocks": self.blocks}
+        header["digests"] = self.digests
         with whole_file(out) as partial:
             stored = {name: each.detach().cpu().contiguous() for name, each in tensors.items()}
             save_file(stored, partial, {KIND: json.dumps(header)})
@@ -197,6 +204,7 @@ class RolloutState(TensorRecord):
             predicted=tuple(tensors[f"predicted_{block}"] for block in blocks[count:]),
             displacement=tensors.get("displacement"),
             is_loaded=True,
+            digests=header.get("digests", ""),
         )
 
 

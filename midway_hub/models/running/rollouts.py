@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from midway_hub.models.dynamics.state import RolloutState
-from midway_hub.models.fingerprints import fingerprint, is_same_fingerprint
+from midway_hub.models.fingerprints import fingerprint, sample_digests
 from midway_hub.models.outputs import Rollout
 from midway_hub.models.provenance import BlockFeatures, HasBlocks, network_name, other_weights_error
 from midway_hub.models.running.encoded_frame import EncodedFrame, Frames, as_frame
@@ -78,9 +78,11 @@ def _as_state(net: Any, start: Start) -> RolloutState:
         frame = as_frame(net, start, "frame")
         tokens, grid = frame.pair_tokens("student", blocks), frame.grid
     features = net.prediction_targets(tokens, grid)
+    weights, digests = (None, "") if torch.compiler.is_compiling() else _fingerprint(net)
     return RolloutState(
         model=network_name(net),
-        weights=() if torch.compiler.is_compiling() else tuple(_fingerprint(net).tolist()),
+        weights=() if weights is None else tuple(weights.tolist()),
+        digests=digests,
         grid=grid,
         blocks=_blocks(net),
         frames=tuple(range(len(tokens[blocks[0]]))),
@@ -92,8 +94,9 @@ def _blocks(net: Any) -> tuple[int, ...]:
     return tuple(dict.fromkeys([net.config.depth - 1, *net.config.levels]))
 
 
-def _fingerprint(net: Any) -> Tensor:
-    return fingerprint(net.encoder("student"), net.dynamics)
+def _fingerprint(net: Any) -> tuple[Tensor, str]:
+    modules = net.encoder("student"), net.dynamics
+    return fingerprint(*modules), sample_digests(*modules)
 
 
 def _continued(net: Any, state: RolloutState) -> RolloutState:
@@ -105,7 +108,7 @@ def _continued(net: Any, state: RolloutState) -> RolloutState:
             f"the state is of {state.model}, whose blocks, width or kind of dynamics differ from this network's; "
             "continue it with the network that started it"
         )
-    if state.is_loaded and state.weights and not is_same_fingerprint(torch.tensor(state.weights), _fingerprint(net)):
+    if state.is_loaded and state.weights and not state.has_weights(*_fingerprint(net)):
         raise other_weights_error("state", state.model)
 
     # The displacement stays in float32, in which small steps add up.
