@@ -4,10 +4,12 @@ import numpy as np
 import pytest
 import torch
 from authors_checkpoint import build_authors_checkpoint, named_input
+from hub_client import RemoteError
 from locations import TESTS
 
 from midway_hub import MidwayNetwork
 from midway_hub.models.storage.convert import convert_checkpoint
+from midway_hub.registry import get_entry
 
 TOKENS = [0, 1, 15, 97, 100, 196]
 
@@ -90,6 +92,41 @@ def test_the_dense_prediction_loss(golden, net, frames, motion):
     ]
     assert_golden(golden, "vit_small.motion_losses", torch.stack(losses))
     assert_golden(golden, "vit_small.motion_loss", sum(losses).reshape(1))
+
+
+@pytest.mark.slow
+@torch.no_grad()
+def test_torch_hub_loads_a_surplus_tensor(golden, frames, hub, cache, tmp_path):
+    entry, surplus = get_entry("midway_vits"), "module.unreleased_projection.weight"
+    build_authors_checkpoint(
+        tmp_path / "authors.pth", edit=lambda entries: entries["motion_loss"].update({surplus: torch.ones(2, 3)})
+    )
+    hub.put(entry.repo_id, {entry.filename: (tmp_path / "authors.pth").read_bytes()})
+    answer = cache.process.call(
+        "load_from_torch_hub", "midway_vits", str(tmp_path / "net"), cache_dir=str(cache.folder)
+    )
+    assert sum(line.startswith("WARNING") and surplus in line for line in answer["log"]) == 1
+
+    a, b = frames
+    motion = MidwayNetwork.from_pretrained(tmp_path / "net").infer_motion(torch.cat([a, b]), torch.cat([b, a]))
+    assert_golden(golden, "vit_small.lvl0.motion", motion.latents[-1])
+    assert_golden(golden, "vit_small.lvl0.pred", motion.predicted[-1][:, TOKENS])
+
+
+@pytest.mark.whole
+def test_torch_hub_needs_every_tensor_but_no_other(hub, cache, tmp_path):
+    def load(edit):
+        entry = get_entry("midway_vits")
+        build_authors_checkpoint(tmp_path / "authors.pth", embed_dim=24, motion_dim=12, dynamics_depth=2, edit=edit)
+        hub.put(entry.repo_id, {entry.filename: (tmp_path / "authors.pth").read_bytes()})
+        return cache.process.call(
+            "load_from_torch_hub", "midway_vits", str(tmp_path / "net"), cache_dir=str(cache.folder)
+        )
+
+    with pytest.raises(RemoteError, match=r"motion_loss\.motion_proj\.bias"):
+        load(lambda entries: entries["motion_loss"].pop("module.motion_proj.bias"))
+    answer = load(lambda entries: entries["teacher"].update({"backbone.mask_token": torch.ones(24)}))
+    assert sum(line.startswith("WARNING") and "teacher.backbone.mask_token" in line for line in answer["log"]) == 1
 
 
 @pytest.mark.slow

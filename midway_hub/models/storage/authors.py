@@ -54,6 +54,24 @@ _DYNAMICS_HEADS = {
     "backward_heads": (6, "num_feature_heads"),
     "predictor_heads": (6, "num_pred_heads"),
 }
+# The recipes' section for the dynamics, and its other spelling, which counts if a recipe lacks the first.
+_DYNAMICS_SECTIONS = ("midway_model_configs", "motion_model_configs")
+# The released values of the options that change what the dynamics compute, although the tensors need not show it.
+_RELEASED_OPTIONS = {"motion_feature_levels": [2, 5, 8, 11]}
+_RELEASED_DYNAMICS_OPTIONS = {
+    "motion_agg_type": "add",
+    "motion_pred_input": True,
+    "gating_type": "pred-vector",
+    "gating_bias": 4,
+    "gating_tau": None,
+    "use_cls_token": True,
+    "use_pos_embed": True,
+    "pos_embed_mode": "learn",
+    "feature_block_type": "cross",
+    "pred_type": "self",
+    "target_type": "forward",
+    "motion_head_type": "identity",
+}
 _HEADS_BY_ARCH = {"vit_small": 6, "vit_base": 12}
 _HEADS_BY_WIDTH = {384: 6, 768: 12}
 
@@ -177,12 +195,25 @@ def read_architecture(shapes: Mapping[str, Shape], args: Any, *, shared: bool) -
 
     # The dynamics
     if not shared:
+        section = next((name for name in _DYNAMICS_SECTIONS if _as_mapping(recipe.get(name))), _DYNAMICS_SECTIONS[0])
+        dynamics_recipe = _as_mapping(recipe.get(section))
+        changes = [
+            *_changed_options(recipe, _RELEASED_OPTIONS, "args"),
+            *_changed_options(dynamics_recipe, _RELEASED_DYNAMICS_OPTIONS, f"args.{section}"),
+        ]
+        if changes:
+            raise ConversionError(
+                f"its recipe has other dynamics than the released ones: {'; '.join(changes)}. To convert only the "
+                "encoder, save the entry teacher in a file of its own"
+            )
+
         _, settings["num_motion_tokens"], settings["motion_dim"] = shape_of("dynamics.motion_tokens", 3)
         settings["midway_depth"] = _num_blocks(shapes, r"dynamics\.levels\.\d+\.midway\.")
         settings["predictor_depth"] = _num_blocks(shapes, r"dynamics\.levels\.\d+\.predictor\.")
-        dynamics_recipe = _as_mapping(recipe.get("midway_model_configs"))
         for name, (default, key) in _DYNAMICS_HEADS.items():
-            settings[name], sources[name] = _dynamics_heads(unwrap(dynamics_recipe.get(key)), key, default)
+            settings[name], sources[name] = _dynamics_heads(
+                unwrap(dynamics_recipe.get(key)), f"args.{section}.{key}", default
+            )
 
     try:
         return MidwayConfig(**settings), sources
@@ -205,11 +236,25 @@ def _as_mapping(value: Any) -> Mapping[Any, Any]:
     return content if isinstance(content, dict) else {}
 
 
-def _dynamics_heads(value: Any, key: str, default: int) -> tuple[int, str]:
-    argument = f"args.midway_model_configs.{key}"
+def _changed_options(recipe: Mapping[Any, Any], released: Mapping[str, Any], section: str) -> Iterator[str]:
+    """Describe each option that differs from its released value. An absent or interpolated one counts as released."""
+    for key, expected in released.items():
+        value = unwrap(recipe.get(key, expected))
+        if isinstance(value, list | tuple):
+            value = [_as_scalar(item) for item in value]
+        if value != expected and not any(map(_is_interpolated, value if isinstance(value, list) else [value])):
+            yield f"{section}.{key} is {shown(value)}, expected {expected!r}"
+
+
+def _is_interpolated(value: Any) -> bool:
+    """Return whether a value of a recipe refers to another one, in OmegaConf's syntax."""
+    return isinstance(value, str) and value.startswith("${")
+
+
+def _dynamics_heads(value: Any, argument: str, default: int) -> tuple[int, str]:
     if type(value) is int and 1 <= value <= 1024:
         return value, argument
-    interpolated = isinstance(value, str) and value.startswith("${")
+    interpolated = _is_interpolated(value)
     if value is not None and not interpolated:
         raise ConversionError(f"{argument} is {shown(value)}; expected an integer number of heads from 1 to 1024")
     status = f"is {shown(value)}" if interpolated else "is not in the file"

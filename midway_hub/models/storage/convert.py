@@ -23,10 +23,10 @@ from midway_hub._utils.files.json import write_json
 from midway_hub._utils.files.pickles import ConversionError, Inert, UnsafePickleError, load_checkpoint
 from midway_hub._utils.messages import shown
 from midway_hub._utils.version import __version__
-from midway_hub.hub.weight_files import CONFIG, CONVERSION, HEADS, PREPROCESSOR, WEIGHTS, is_weight_file
+from midway_hub.hub.weight_files import CONFIG, CONVERSION, HEADS, PREPROCESSOR, WEIGHTS, Shape, is_weight_file
 from midway_hub.models.config import MidwayConfig
 from midway_hub.models.storage import authors
-from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
+from midway_hub.registry import COMPLETED, IMAGENET_MEAN, IMAGENET_STD, of_file
 
 __all__ = ["ConversionError", "ConversionReport", "UnsafePickleError", "convert_checkpoint"]
 
@@ -36,6 +36,8 @@ DTYPES = {torch.float64: "F64", torch.float32: "F32", torch.float16: "F16", torc
 """The supported dtypes, and their names in safetensors."""
 _FLOATS = ", ".join(str(dtype).removeprefix("torch.") for dtype in DTYPES)
 _MAX_LISTED_LINES = 40
+_DUPLICATED = "duplicated, with and without `module.`"
+_SURPLUS = "not part of the released network"
 
 
 @dataclass(frozen=True)
@@ -77,6 +79,9 @@ def convert_checkpoint(
     head and the training state. A file that contains only the teacher becomes an encoder without dynamics. The folder
     is written atomically, and the same input always gives the same bytes.
 
+    An unknown key is an error. Only in the authors' three released files, which are recognised by their names, is it
+    left out with a warning.
+
     Args:
         out_dir: Folder for `config.json`, `preprocessor_config.json`, `model.safetensors` and `conversion.json`. It
             must be empty or not exist.
@@ -86,7 +91,8 @@ def convert_checkpoint(
     Raises:
         UnsafePickleError: The checkpoint tries to run code; the message names the function, and nothing was run.
         ConversionError: The file is not a checkpoint or damaged, its keys or shapes are not those of a Midway Network,
-            a tensor contains NaN or infinity, `out_dir` cannot be written, or there is no DINO head to keep.
+            its recipe has other dynamics, a tensor contains NaN or infinity, `out_dir` cannot be written, or there is
+            no DINO head to keep.
     """
     started = time.perf_counter()
     source = Path(source_pth).expanduser()
@@ -101,6 +107,13 @@ def convert_checkpoint(
     if keep_heads and not dino:
         raise ConversionError(f"{source} has no DINO head to keep; convert it without keep_heads (--keep-heads)")
     origin = _describe_source(source, (*plan.tensors.values(), *dino.values()))
+    if surplus := [(key, "") for key, reason in plan.dropped.items() if reason == _SURPLUS]:
+        logger.warning(
+            "%s has keys that the released network lacks. They are left out, so results may differ from the "
+            "authors'; %s",
+            source.name,
+            "\n".join(_list_keys("surplus keys", surplus)),
+        )
 
     # Count the parameters for the report.
     sizes = {name: tensor.numel() for name, tensor in plan.tensors.items()}
@@ -167,13 +180,16 @@ def _describe_source(source: Path, tensors: Iterable[Tensor]) -> dict[str, str |
 def _plan_file(source: Path, checkpoint: Any) -> _Plan:
     """Run `_plan`, adding the file's path to its errors."""
     try:
-        return _plan(checkpoint)
+        return _plan(checkpoint, allow_surplus=of_file(source.name) in COMPLETED.values())
     except ConversionError as error:
         raise ConversionError(f"{source} cannot be converted: {error}") from error
 
 
-def _plan(checkpoint: Any) -> _Plan:
-    """Decide what happens to every entry and key of a checkpoint; the error lists all that are not recognised."""
+def _plan(checkpoint: Any, *, allow_surplus: bool) -> _Plan:
+    """Decide what happens to every entry and key of a checkpoint; the error lists all that are not recognised.
+
+    With `allow_surplus`, these are dropped instead, if the checkpoint has no other fault.
+    """
     entries = _tensor_entries(checkpoint)
     shared = list(entries) == ["teacher"]
     dropped = {entry: reason for entry, reason in authors.TRAINING_STATE.items() if entry in checkpoint}
@@ -196,7 +212,7 @@ def _plan(checkpoint: Any) -> _Plan:
             elif name is None:
                 unknown.append((original, ""))
             elif name in tensors:
-                unknown.append((original, "duplicated, with and without `module.`"))
+                unknown.append((original, _DUPLICATED))
             elif not _is_floating(value):
                 unknown.append((original, f"{_describe_type(value)}, expected a tensor of {_FLOATS}"))
             else:
@@ -209,40 +225,39 @@ def _plan(checkpoint: Any) -> _Plan:
     if dino and _is_floating(centre) and centre.ndim == 2 and len(centre) == 1:
         dino["dino_loss.center"] = authors.CENTRE, centre[0]
 
-    config, heads = _check_architecture(tensors, mapped, unknown, checkpoint.get("args"), shared)
+    # The tensors must be exactly those of a network with the architecture that they imply.
+    shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
+    try:
+        config, heads = authors.read_architecture(shapes, checkpoint.get("args"), shared=shared)
+    except ConversionError as error:
+        raise ConversionError("\n".join([*_list_keys("unknown keys", unknown), str(error)])) from error
+    expected = authors.expected_shapes(config)
+    unknown += [(original, "") for original, name in mapped.items() if name not in expected]
+    problems = _list_mismatches(shapes, expected, mapped, shared=shared)
+    is_ambiguous = any(note == _DUPLICATED for _, note in unknown)
+    if problems or is_ambiguous or (unknown and not allow_surplus):
+        raise ConversionError("\n".join([*_list_keys("unknown keys", unknown), *problems]))
+
+    dropped |= {original: _SURPLUS for original, _ in unknown}
+    mapped = {original: name for original, name in mapped.items() if name in expected}
+    tensors = {name: tensors[name] for name in mapped.values()}
+    dtypes = {tensor.dtype for tensor in tensors.values()}
+    config.architectures = ["MidwayNetwork"]
+    config.dtype = dtypes.pop() if len(dtypes) == 1 else None
     return _Plan(config=config, heads=heads, tensors=tensors, mapped=mapped, dropped=dropped, dino=dino)
 
 
-def _check_architecture(
-    tensors: Mapping[str, Tensor], mapped: Mapping[str, str], unknown: list[tuple[str, str]], args: Any, shared: bool
-) -> tuple[MidwayConfig, dict[str, str]]:
-    """Read the architecture and check that the tensors are exactly those of a network of that architecture."""
-    shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
-    try:
-        config, heads = authors.read_architecture(shapes, args, shared=shared)
-    except ConversionError as error:
-        raise ConversionError("\n".join([*_list_keys("unknown keys", unknown), str(error)])) from error
-
-    expected = authors.expected_shapes(config)
-    extra = [(original, "") for original, name in mapped.items() if name not in expected]
+def _list_mismatches(
+    shapes: Mapping[str, Shape], expected: Mapping[str, Shape], mapped: Mapping[str, str], *, shared: bool
+) -> list[str]:
+    """List the tensors that are missing or have the wrong shape, by the authors' names."""
     missing = [(authors.original_name(name, shared=shared), "") for name in expected if name not in shapes]
     wrong_shapes = [
         (original, f"{shapes[name]}, expected {expected[name]}")
         for original, name in mapped.items()
         if shapes[name] != expected.get(name, shapes[name])
     ]
-    problems = [
-        *_list_keys("unknown keys", unknown + extra),
-        *_list_keys("missing keys", missing),
-        *_list_keys("keys with the wrong shape", wrong_shapes),
-    ]
-    if problems:
-        raise ConversionError("\n".join(problems))
-
-    dtypes = {tensor.dtype for tensor in tensors.values()}
-    config.architectures = ["MidwayNetwork"]
-    config.dtype = dtypes.pop() if len(dtypes) == 1 else None
-    return config, heads
+    return [*_list_keys("missing keys", missing), *_list_keys("keys with the wrong shape", wrong_shapes)]
 
 
 def _tensor_entries(checkpoint: Any) -> dict[str, dict[Any, Any]]:

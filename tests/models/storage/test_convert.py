@@ -24,6 +24,7 @@ from midway_hub.models.storage.convert import ConversionError, ConversionReport,
 
 TINY: dict[str, Any] = {"embed_dim": 24, "motion_dim": 12, "depth": 9}
 SHALLOW = {"dynamics_depth": 2}  # for tests that do not look at the blocks
+RELEASED_FILE = "midway-wt-venice-vit-s-ep100.pth"
 FILES = ["config.json", "conversion.json", "model.safetensors", "preprocessor_config.json"]
 
 
@@ -281,6 +282,56 @@ def test_recipe_must_match_the_width(tmp_path: Path) -> None:
         convert(tmp_path, parts=("teacher",), arch="vit_base", embed_dim=384, tensor=lambda _, shape: torch.ones(shape))
 
 
+# Options of the recipe that no tensor shows.
+
+RELEASED = {"motion_agg_type": "add", "gating_bias": 4.0, "gating_tau": None, "use_cls_token": True}
+
+
+@pytest.mark.matrix(keep=2)
+@pytest.mark.parametrize("args", ["omegaconf-like", "namespace"])
+@pytest.mark.parametrize("section", ["midway_model_configs", "motion_model_configs"])
+def test_other_dynamics_are_refused(section: str, args: str, tmp_path: Path) -> None:
+    options = {
+        "motion_agg_type": "identity",
+        "motion_pred_input": False,
+        "gating_type": "pred-scalar",
+        "gating_bias": None,
+        "gating_tau": 0.5,
+        "use_cls_token": False,
+        "use_pos_embed": False,
+        "pos_embed_mode": "sincos",
+        "feature_block_type": "self",
+        "pred_type": "cross",
+        "target_type": "backward",
+        "motion_head_type": "mlp",
+    }
+    recipe = {"arch": "vit_small", "motion_feature_levels": [3, 6, 9, 11], section: options}
+    with pytest.raises(ConversionError) as caught:
+        convert(tmp_path, **SHALLOW, args=args, recipe=recipe)
+    assert "args.motion_feature_levels is [3, 6, 9, 11]" in str(caught.value)
+    for key, value in options.items():
+        assert f"args.{section}.{key} is {value!r}" in str(caught.value)
+    assert names_in(tmp_path) == ["authors.pth"]
+
+
+@pytest.mark.parametrize(
+    ("recipe", "heads"),
+    [
+        ({"motion_feature_levels": [2, 5, 8, 11], "motion_model_configs": RELEASED | {"num_motion_heads": 6}}, 6),
+        ({"midway_model_configs": RELEASED, "motion_model_configs": {"num_motion_heads": 6, "gating_bias": 0}}, 3),
+        ({"motion_feature_levels": [2, 5, 8, "${last}"], "midway_model_configs": {"gating_bias": "${bias}"}}, 3),
+    ],
+    ids=["other spelling", "both spellings", "interpolated"],
+)
+def test_released_dynamics_are_accepted(recipe: dict[str, Any], heads: int, tmp_path: Path) -> None:
+    assert convert(tmp_path, **SHALLOW, recipe={"arch": "vit_small", **recipe}).config.midway_heads == heads
+
+
+def test_encoder_ignores_options_of_the_dynamics(tmp_path: Path) -> None:
+    recipe = {"arch": "vit_small", "midway_model_configs": {"gating_bias": 0}}
+    assert not convert(tmp_path, parts=("teacher",), recipe=recipe).config.dynamics
+
+
 # Files that hold something else.
 
 
@@ -380,6 +431,33 @@ def test_unexpected_contents_are_listed(
     assert message.startswith(f"{tmp_path / 'authors.pth'} cannot be converted: ")
     assert all(line in message for line in lines), message
     assert names_in(tmp_path) == ["authors.pth"]
+
+
+def test_released_file_may_have_surplus_keys(tiny: Path, caplog: pytest.LogCaptureFixture) -> None:
+    def edit(entries: dict[str, Any]) -> None:
+        _extra_key(entries)
+        entries["motion_loss"]["module.motion_blocks_0.0.attn.mask"] = torch.ones(3, dtype=torch.bool)
+        entries["ema_schedule"] = [1]
+
+    build_authors_checkpoint(source := tiny.with_name(RELEASED_FILE), **TINY, **SHALLOW, edit=edit)
+    report = convert_checkpoint(source, tiny.with_name("surplus"))
+    assert report.tensors == convert_checkpoint(tiny, tiny.with_name("plain")).tensors
+    (warning,) = (record.getMessage() for record in caplog.records if record.levelname == "WARNING")
+    for key in ("teacher.backbone.blocks.0.ls1.gamma", "motion_loss.module.student_head.weight", "ema_schedule"):
+        assert key in warning
+        assert key in report.dropped
+        assert key not in report.mapped
+
+
+@pytest.mark.matrix(keep=2)
+@pytest.mark.parametrize(
+    ("edit", "key"),
+    [(_missing_keys, "norm.bias"), (_wrong_shape, "fc1.weight"), (_no_tensor, "norm.bias"), (_twice, "norm.bias")],
+)
+def test_released_file_must_have_its_keys(edit: Callable[[dict[str, Any]], None], key: str, tmp_path: Path) -> None:
+    build_authors_checkpoint(tmp_path / RELEASED_FILE, **TINY, edit=edit)
+    with pytest.raises(ConversionError, match=key):
+        convert_checkpoint(tmp_path / RELEASED_FILE, tmp_path / "out")
 
 
 def test_missing_teacher_keys_use_original_names(tmp_path: Path) -> None:
