@@ -70,7 +70,7 @@ def make_fabric(settings: EngineSettings) -> Fabric:
     precision = choose_precision(settings, accelerator)
     if precision == "bf16" and accelerator == "cpu" and not native_bfloat16():
         _log.warning(
-            "this CPU has no bfloat16 support, so bf16 is many times slower than fp32; use engine.precision=auto"
+            "this CPU has no bfloat16 support, or only a slow one, so fp32 is faster; use engine.precision=auto"
         )
 
     if current_allocation() is not None and current_launch().launcher == "none":

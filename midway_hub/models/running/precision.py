@@ -8,8 +8,11 @@ from typing import Any
 import torch
 
 CPU_FACTS = Path("/proc/cpuinfo")
-CPU_BFLOAT16 = {"avx512_bf16", "amx_bf16", "bf16"}  # x86's and Arm's bfloat16 instructions, as Linux lists them
-CPU_FLOAT16 = {"avx512_fp16", "amx_fp16", "asimdhp"}  # likewise
+CPU_FLAGS = {
+    torch.bfloat16: {"avx512_bf16", "amx_bf16", "bf16"},
+    torch.float16: {"avx512_fp16", "amx_fp16", "asimdhp"},
+}
+"""The instructions of x86 and Arm for half precision, as Linux lists them."""
 RUN_IN = ("float32", "bfloat16", "float16", "int8", "best")
 """Precisions that commands and evaluations run networks in; `best` is `best_precision`."""
 
@@ -19,24 +22,29 @@ def native_bfloat16(device: torch.device | str = "cpu") -> bool:
     device = torch.device(device)
     if device.type == "cuda":
         return torch.cuda.is_bf16_supported(including_emulation=False)
-    return device.type == "cpu" and _has_cpu_flag(CPU_BFLOAT16)
+    return device.type == "cpu" and _is_fast_on_cpu(torch.bfloat16)
 
 
-def _has_cpu_flag(flags: set[str]) -> bool:
+def _is_fast_on_cpu(dtype: torch.dtype) -> bool:
+    """Return whether this CPU has fast instructions for a half-precision dtype."""
     try:
-        return not flags.isdisjoint(CPU_FACTS.read_text(encoding="utf-8", errors="replace").split())
+        flags = CPU_FACTS.read_text(encoding="utf-8", errors="replace").split()
     except OSError:
         return False
+
+    # On Intel's processors, unlike AMD's, bfloat16 with AVX-512 alone is slower than float32.
+    if dtype == torch.bfloat16 and "GenuineIntel" in flags:
+        return "amx_bf16" in flags
+    return not CPU_FLAGS[dtype].isdisjoint(flags)
 
 
 @contextmanager
 def avoid_emulated_precision(net: Any) -> Iterator[None]:
-    """Let a network in half precision compute in float32 within the block, if its CPU has no instructions for that.
+    """Let a network in half precision compute in float32 within the block, if that is faster on its CPU.
 
     Emulated half precision is several times slower. The weights keep their rounded values.
     """
-    flags = {torch.float16: CPU_FLOAT16, torch.bfloat16: CPU_BFLOAT16}.get(net.dtype)
-    is_emulated = net.device.type == "cpu" and flags is not None and not _has_cpu_flag(flags)
+    is_emulated = net.device.type == "cpu" and net.dtype in CPU_FLAGS and not _is_fast_on_cpu(net.dtype)
     tensors = [each for each in (*net.parameters(), *net.buffers()) if is_emulated and each.dtype == net.dtype]
     with torch.inference_mode(False):  # or the weights could not be trained afterwards
         originals = [tensor.data for tensor in tensors]
@@ -79,4 +87,4 @@ def explain_precision(device: torch.device | str = "cpu", task: str | None = Non
         return f"float16: fast on {device}, and more precise for flow than bfloat16"
     if dtype == torch.bfloat16:
         return f"bfloat16: supported by {device}; it has 2 to 3 significant digits, so results differ from float32"
-    return f"float32: {device} has no bfloat16 support"
+    return f"float32: {device} has no bfloat16 support, or only a slow one"
