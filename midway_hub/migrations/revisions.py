@@ -1,4 +1,4 @@
-"""Which outputs of jobs were made from pixels or times that a later release has corrected.
+"""Which outputs were made from pixels or times that a later release has corrected.
 
 Outputs record the revision of the decoding since 0.6. Releases 0.6 and 0.7 had revision 2, 0.5 had 1, and all before
 it 0.
@@ -22,6 +22,12 @@ def revision_of_arrays(metadata: Mapping[str, str]) -> int:
 def revision_of_folder(record: Mapping[str, Any]) -> int:
     """Return the revision of the outputs in a folder with this record whose receipts state none."""
     return int("sources" not in record and "overwritten" not in record)
+
+
+def revision_of_release(version: str) -> int:
+    """Return the revision of an output that states only the version of the package, which is then at most 0.8."""
+    release = tuple(map(int, version.split(".")[:2]))
+    return sum(release >= first for first in ((0, 5), (0, 6), (0, 8)))
 
 
 def was_misread(paths: Iterable[Path], revision: int) -> bool:

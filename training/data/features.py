@@ -22,8 +22,9 @@ from midway_hub._utils.files.deletion import delete_files
 from midway_hub._utils.files.json import read_json
 from midway_hub._utils.files.reuse import IDENTITY, claim
 from midway_hub._utils.files.scratch import remove_leftovers
+from midway_hub._utils.messages import some_of
 from midway_hub.inference.core.array_files import StorageError
-from midway_hub.media.identity import files_identity
+from midway_hub.media.identity import DECODING_REVISION, files_identity
 from midway_hub.media.video import FrameReader, VideoError, open_video
 from midway_hub.models.processing.validation import need_finite
 from midway_hub.training.data import store
@@ -42,6 +43,7 @@ FORMAT = 1  # version of the file format; increment it with every change
 SHARD_BYTES = 2**28  # approximate size of a shard, and so the most work that a killed process loses
 PREVIEW_PATCH_SIZE = 4  # pixels per patch side in the previews
 MIN_VIDEOS_PER_PROCESS = 16  # with fewer videos, the work is distributed by shard instead of by video
+TIME_TOLERANCE = 1e-3  # seconds, to which some containers round their times
 REMEDY = "delete it and run the same cache-features command again to recompute it"
 
 Dtype = Literal["float16", "float32"]
@@ -139,10 +141,37 @@ def claim_features(
     if (folder / METADATA_FILE).is_file():
         facts = replace(facts, encoder=read_metadata(folder)[0].encoder)
     inputs = {"videos": [name for name, _ in videos], "videos_hash": hash_files(videos)}
-    identity = {"files": {name: files_identity([path]) for name, path in videos[checked]}}
+    identity = {
+        "files": {name: files_identity([path]) for name, path in videos[checked]},
+        "revision": DECODING_REVISION,
+    }
     request = {"facts": asdict(facts), **inputs, IDENTITY: identity}
     advice = "choose another folder, or delete that one"
     claim(folder / METADATA_FILE, request, error=FeaturesError, advice=advice, exclusive=True)
+
+
+def _check_times(folder: Path, videos: Mapping[str, str], reader: str) -> None:
+    """Refuse a cache whose frames have other times than in their videos, unless it records how they were decoded."""
+    file = folder / METADATA_FILE
+    if not file.is_file() or "revision" in read_json(file, REMEDY).get(IDENTITY, {}):
+        return
+
+    mistimed = []
+    for name, shards in store.existing_shards(folder, videos):
+        cached = store.open_stored(name, shards)
+        try:
+            with open_video(videos[name], reader=reader) as video:
+                times = np.asarray(video.timestamps).take(cached.numbers, mode="clip")
+        except VideoError, OSError:  # nothing better could be computed from it
+            continue
+        if not np.allclose(cached.seconds, times, rtol=0, atol=TIME_TOLERANCE):
+            mistimed.append(name)
+    if mistimed:
+        raise FeaturesError(
+            f"cannot reuse {folder}: the cached times of {some_of(mistimed)} are wrong, because an earlier release "
+            "misread these videos or they have changed. Choose another folder, or delete their .safetensors files "
+            "from this one to compute them again"
+        )
 
 
 def delete_features(folder: Path) -> None:
@@ -285,9 +314,12 @@ def write_features(
         progress: Called after each batch with its number of frames.
 
     Raises:
-        FeaturesError: The folder contains other data, or the features overflow float16.
+        FeaturesError: The folder contains other data or wrong times, or the features overflow float16.
         StorageError: A shard cannot be written. Those written before remain valid.
     """
+    if writer.chosen is None:  # a run that chose its frames goes on with the times that it began with
+        _check_times(folder, dict(videos), writer.reader)
+
     # The first process checks and records every video. The others check only those that they write.
     split_by_shard = len(videos) < MIN_VIDEOS_PER_PROCESS * world_size
     checked = slice(None) if rank == 0 or split_by_shard else slice(rank, None, world_size)

@@ -49,11 +49,18 @@ def find_shards(folder: Path, videos: Iterable[str]) -> dict[str, list[Path]]:
     return {video: shards for video, shards in candidates if existing.issuperset(shards)}
 
 
+def existing_shards(folder: Path, videos: Iterable[str]) -> Iterator[tuple[str, list[Path]]]:
+    """Yield each video that has any shards, with these shards. The video need not be complete."""
+    existing = set(folder.rglob("*.safetensors"))
+    for video, shards in _possible_shards(folder, videos, existing):
+        if present := [shard for shard in shards if shard in existing]:
+            yield video, present
+
+
 def delete_shards(folder: Path, videos: Iterable[str]) -> None:
     """Delete the shards of some videos, also of incomplete ones. Any other file stays."""
     remove_leftovers(folder)
-    candidates = _possible_shards(folder, videos, folder.rglob("*.safetensors"))
-    delete_files(folder, [shard for _, shards in candidates for shard in shards])
+    delete_files(folder, [shard for _, shards in existing_shards(folder, videos) for shard in shards])
 
 
 def _possible_shards(folder: Path, videos: Iterable[str], existing: Iterable[Path]) -> Iterator[tuple[str, list[Path]]]:

@@ -1,7 +1,9 @@
 """Training dynamics on a frozen encoder, from cached features or with the encoder in the loop."""
 
+import json
 import signal
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
@@ -9,7 +11,8 @@ from commands import invoke
 from pack_clips import contents
 from processes import run_python
 from safetensors import safe_open
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
+from timed_videos import write_timed
 from transformers import Dinov2Config, Dinov2Model
 from video_clips import number_of, write_clip
 
@@ -214,6 +217,34 @@ def test_mismatched_features_are_rejected(features, tmp_path):
 
 
 @pytest.mark.whole
+@pytest.mark.parametrize("is_complete", [True, False])
+def test_wrong_times_are_not_reused(tmp_path, monkeypatch, is_complete):
+    (videos := tmp_path / "videos").mkdir()
+    write_timed(videos / "even.mp4", range(4))
+    write_timed(videos / "raw.h264", range(4), rate=60)
+    monkeypatch.setattr(store.FeatureFacts, "shard_frames", 2)
+    cache = FeatureCache(config("videos", videos, "views.size=32"), tmp_path / "features", device="cpu")
+    write = partial(store.write_features, cache.videos, cache.folder, cache.writer)
+    write()
+
+    # Make it a cache of 0.7, which counted 25 frames per second in a raw stream
+    metadata = json.loads((cache.folder / "features.json").read_text())
+    del metadata["identity"]["revision"]
+    (cache.folder / "features.json").write_text(json.dumps(metadata))
+    first, second = sorted(cache.folder.glob("raw*"))
+    arrays = {name: tensor.clone() for name, tensor in load_file(first).items()}
+    save_file(arrays | {"timestamps": arrays["frame_indices"].double() / 25}, first)
+    if not is_complete:
+        second.unlink()
+
+    with pytest.raises(FeaturesError, match=r"raw\.h264") as caught:
+        write()
+    assert "even.mp4" not in str(caught.value)
+    first.unlink()
+    assert write().kept == 1
+    assert load_file(first)["timestamps"].tolist() == pytest.approx([0, 1 / 60], abs=1e-4)
+
+
 def test_damaged_shard_is_named(features, tmp_path):
     import shutil
 

@@ -190,6 +190,7 @@ class Manifest(_Record):
     files: dict[str, StoredFile]
     videos: list[PackedVideo]
     rejected: list[Rejected]
+    revision: int | None = None  # `DECODING_REVISION` when it was written; earlier releases wrote none
 
     @property
     def frames(self) -> int:

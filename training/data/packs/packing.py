@@ -3,7 +3,7 @@
 import logging
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -19,9 +19,10 @@ from midway_hub._utils.files.listing import entries
 from midway_hub._utils.files.reuse import IDENTITY, claim, settings_changes
 from midway_hub._utils.messages import some_of
 from midway_hub._utils.version import __version__
-from midway_hub.media.identity import files_identity
+from midway_hub.media.identity import DECODING_REVISION, files_identity
 from midway_hub.media.sources import StrPath, find_clips, training_sources
 from midway_hub.media.video import FrameReader, VideoError, open_video
+from midway_hub.migrations.revisions import revision_of_release, was_misread
 from midway_hub.training.data.packs.forecast import Forecast, check_room, forecast_files, read_headers, usable_cores
 from midway_hub.training.data.packs.forms import finish_tar, write_video
 from midway_hub.training.data.packs.layout import (
@@ -80,8 +81,8 @@ def pack(
             total is estimated from the videos' headers, until the last call.
 
     Raises:
-        PackError: The folder contains a different pack or other files, another process is packing into it, the disk is
-            too full, too many videos are unreadable, or a worker died.
+        PackError: The folder contains a different pack, other files, or videos that an earlier release read wrongly;
+            another process is packing into it; the disk is too full; too many videos are unreadable; or a worker died.
     """
     settings = settings or PackSettings()
     started = time.monotonic()
@@ -91,6 +92,7 @@ def pack(
         # Assign the videos to shards, in the order of the first run
         info = _load_or_plan(folder, files, settings)
         paths = dict(files)
+        _check_decoding(folder, info, paths)
         per_shard = info.videos_per_shard
         ordered = [(name, paths[name]) for name, _ in info.videos]
         tasks = [(number, ordered[number * per_shard : (number + 1) * per_shard]) for number in range(info.shards)]
@@ -242,6 +244,26 @@ def _load_or_plan(folder: PackFolder, files: list[tuple[str, str]], settings: Pa
     return info
 
 
+def _check_decoding(folder: PackFolder, info: PackInfo, paths: Mapping[str, str]) -> None:
+    """Raise a PackError if finished shards contain videos whose pixels or times have been corrected since."""
+    misread = []
+    for number in range(info.shards):
+        try:
+            manifest = folder.manifest(number)
+        except PackError:  # the shard will be written anyway
+            continue
+        revision = revision_of_release(info.versions["midway_hub"]) if manifest.revision is None else manifest.revision
+        names = [video.name for video in manifest.videos if was_misread([Path(paths[video.name])], revision)]
+        if names:
+            misread.append(f"{folder.shard_file(number, 'json')} ({some_of(names)})")
+    if misread:
+        listed = some_of(misread, separator="\n  ")
+        raise PackError(
+            f"cannot reuse {folder.path}: an earlier release read some of its videos wrongly. Choose another folder, "
+            f"or delete these manifests to pack only their shards again:\n  {listed}"
+        )
+
+
 # Shards
 
 
@@ -319,7 +341,8 @@ def _write_videos(folder: PackFolder, shard: int, videos: list[tuple[str, str]],
     if tar:
         finish_tar(folder.part(tar))
     files = {file: folder.publish(file) for file in ([tar] if tar else [video.file for video in packed])}
-    return Manifest(files=files | folder.write_rows(shard, np.concatenate(index)), videos=packed, rejected=rejected)
+    files |= folder.write_rows(shard, np.concatenate(index))
+    return Manifest(files=files, videos=packed, rejected=rejected, revision=DECODING_REVISION)
 
 
 def _open_original(path: str, settings: PackSettings) -> FrameReader:

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from filelock import FileLock
 from pack_clips import contents, die_at_seven, pack_in_process, processes_of, write_clips
+from timed_videos import write_timed
 from video_clips import packet_places, write_clip
 
 from midway_hub.training.data.clip import SampleError
@@ -195,6 +196,32 @@ def test_conflicting_output_folder_raises(clips, packed, tmp_path, videos, out, 
     (tmp_path / "notes" / "mine.txt").write_text("mine")
     with pytest.raises(PackError, match=message):
         pack(clips / videos, tmp_path / out.replace("CLIPS", str(clips)), PackSettings(**settings, **ALONE))
+
+
+@pytest.mark.parametrize(("version", "is_misread"), [("0.7.0", True), ("0.8.0", False)])
+def test_misread_videos_are_not_reused(tmp_path, version, is_misread):
+    (videos := tmp_path / "videos").mkdir()
+    write_timed(videos / "even.mp4", range(16))
+    write_timed(videos / "raw.h264", range(16), rate=60)
+    write_timed(videos / "stalled.avi", [*range(8), *range(38, 46)])
+    out, settings = tmp_path / "pack", PackSettings(**ALONE)
+    pack(videos, out, settings)
+
+    # Make it a pack of that release
+    for file in out.glob("shards/*.json"):
+        file.write_text(json.dumps({k: v for k, v in json.loads(file.read_text()).items() if k != "revision"}))
+    info = json.loads((out / "pack.json").read_text())
+    (out / "pack.json").write_text(json.dumps(info | {"versions": {"midway_hub": version}}))
+
+    if is_misread:
+        before = contents(out)
+        with pytest.raises(PackError, match=r"(?s)raw\.h264.*stalled\.avi") as caught:
+            pack(videos, out, settings)
+        assert contents(out) == before
+        for name in re.findall(r"shards/\d+\.json", str(caught.value)):
+            (out / name).unlink()
+        assert pack(videos, out, settings).shards_made == 2
+    assert pack(videos, out, settings).shards_kept == 3
 
 
 def test_resume_ignores_input_order(clips, tmp_path):
