@@ -307,17 +307,20 @@ def step_bars(*, enabled: bool = True) -> Iterator[Callable[..., None]]:
     Yields:
         A function to call with the step's name, how much of it is done, and the total (0: unknown).
     """
-    with _bars(enabled) as bars:
-        if bars is None:
-            with told(_line) if enabled else nullcontext() as lines:
-                yield lines.update if lines else lambda *_: None
-            return
-        tasks: dict[str, Any] = {}
+    with _bars(enabled) as bars, told(_line) if enabled and bars is None else nullcontext() as lines:
+        tasks: dict[str, TaskID] = {}
+        reported = time.monotonic()
 
         def update(what: str, done: int, total: int, detail: str = "") -> None:
-            if what not in tasks:
-                tasks[what] = bars.add_task(what, total=total or None)
-            _advance(bars, tasks[what], what, done, total)
+            nonlocal reported
+            since = reported if done == 1 else None  # a step that announces no start began after the previous report
+            reported = time.monotonic()
+            if lines:
+                lines.update(what, done, total, detail, since=since)
+            elif bars:
+                if what not in tasks:
+                    tasks[what] = bars.add_task(what, total=total or None)
+                _advance(bars, tasks[what], what, done, total, since)
 
         yield update
 
@@ -325,18 +328,22 @@ def step_bars(*, enabled: bool = True) -> Iterator[Callable[..., None]]:
 @contextmanager
 def job_bars() -> Iterator[Callable[[JobProgress], None]]:
     """Show how many files are done, and the progress of the current one, as `step_bars` does."""
-    with _bars(enabled=True) as bars, step_bars(enabled=bars is None) as tell:
+    with _bars(enabled=True) as bars, told(_line) if bars is None else nullcontext() as lines:
         tasks = [bars.add_task("files", total=None), bars.add_task("", total=None)] if bars else []
+        reported = time.monotonic()
 
         def update(event: JobProgress) -> None:
+            nonlocal reported
+            since = reported  # a job reports a source only when its first batch has been computed
+            reported = time.monotonic()
             name, files = Path(event.name).name, event.file - (event.state == "working")
             if bars:
-                _advance(bars, tasks[0], "files", files, event.files)
-                _advance(bars, tasks[1], name, event.done, event.total)
-            elif event.files > 1:
-                tell("files", files, event.files, f"{name}: {event.done} of {event.total}")
-            else:
-                tell(name, event.done, event.total)
+                _advance(bars, tasks[0], "files", files, event.files, since)
+                _advance(bars, tasks[1], name, event.done, event.total, since)
+            elif lines and event.files > 1:
+                lines.update("files", files, event.files, f"{name}: {event.done} of {event.total}", since=since)
+            elif lines:
+                lines.update(name, event.done, event.total, since=since)
 
         yield update
 
@@ -372,12 +379,12 @@ def _bars(enabled: bool) -> Iterator[Progress | None]:
         yield progress
 
 
-def _advance(bars: Progress, task_id: TaskID, what: str, done: int, total: int) -> None:
+def _advance(bars: Progress, task_id: TaskID, what: str, done: int, total: int, since: float | None) -> None:
     """Update a bar and its `Pace`, since rich's own estimate is wrong for results that come in batches."""
     task = next(task for task in bars.tasks if task.id == task_id)
     pace = task.fields.get("pace")
     if pace is None or what != task.description or done < task.completed:
-        pace = Pace(done, time.monotonic())
+        pace = Pace(done, time.monotonic(), since=since)
     pace.update(done, time.monotonic())
     bars.update(task_id, description=what, completed=done, total=total or None, pace=pace)
 

@@ -40,8 +40,9 @@ class Pace:
     than computed. So the speed is measured only up to the end of the last burst.
     """
 
-    def __init__(self, done: int, now: float) -> None:
-        self._first = self._last = self._settled = (done, now)
+    def __init__(self, done: int, now: float, *, since: float | None = None) -> None:
+        """Begin at a step's first report, or at `since` if the work on its first item began at that earlier time."""
+        self._first = self._last = self._settled = (done, now) if since is None or done > 1 else (0, since)
 
     def update(self, done: int, now: float) -> None:
         """Record how much is done at a time in seconds."""
@@ -79,11 +80,14 @@ class Lines:
         self._done, self._total, self._detail, self._told = 0, 0, "", False
         self._lock = threading.RLock()
 
-    def update(self, what: str, done: int, total: int, detail: str = "") -> None:
-        """Record how much of a step is done, of a total (0: unknown), and write a line if one is due."""
+    def update(self, what: str, done: int, total: int, detail: str = "", *, since: float | None = None) -> None:
+        """Record how much of a step is done, of a total (0: unknown), and write a line if one is due.
+
+        For a new step, `since` is passed to its `Pace`.
+        """
         with self._lock:
             if self._step is None or self._step[0] != what:
-                self._step = (what, Pace(done, self._clock()))
+                self._step = (what, Pace(done, self._clock(), since=since))
             self._step[1].update(done, self._clock())
             self._done, self._total, self._detail = done, total, detail
             self.tick()

@@ -4,6 +4,8 @@ import io
 import itertools
 import re
 import time
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from rich.console import Console
@@ -183,6 +185,32 @@ def test_extraction_tells_of_files_and_of_the_one_at_hand(errors):
         bars(JobProgress("clips/long.mp4", file=3, files=12, done=300, total=300, state="done"))
     assert "files: 2 of 12 (long.mp4: 40 of 300), " in errors.getvalue()
     assert "files: 3 of 12" in errors.getvalue()
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+@pytest.mark.parametrize("kind", ["job", "job of files", "step"])
+def test_clock_starts_with_the_work(errors, monkeypatch, clock, kind, is_terminal):
+    monkeypatch.setattr(console, "ERR", Console(file=errors, force_terminal=is_terminal, width=80))
+    monkeypatch.setattr(console, "time", SimpleNamespace(monotonic=clock))
+    monkeypatch.setattr("midway_hub._utils.progress.Lines", partial(Lines, clock=clock))
+    with console.step_bars() if kind == "step" else console.job_bars() as bars:
+
+        def report(done):
+            if kind == "step":
+                bars("frames", done, 80)
+            elif kind == "job":
+                bars(JobProgress("a.mp4", file=1, files=1, done=done, total=80))
+            else:
+                bars(JobProgress(f"{done}.jpg", file=done + 1, files=80, total=1))
+
+        # Eight results take two seconds to compute, and are then reported at once
+        clock.now += 2
+        for done in range(kind == "step", 9):
+            report(done)
+            clock.now += 1e-5
+        clock.now += 1
+        report(8)
+    assert set(re.findall(r"([\d.e+]+)/s", errors.getvalue())) == {"4"}
 
 
 def test_training_tells_how_far_it_is_between_two_logs(monkeypatch, caplog):
