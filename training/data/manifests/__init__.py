@@ -40,10 +40,12 @@ def read_manifest(name: str) -> list[Row]:
         name: One of `list_manifests()`.
 
     Returns:
-        One row per file, with its `name`, `source`, `licence` and `fingerprint`. A clip also has its `path` at the
-        source, the `start` and length of the excerpt in `seconds`, its `width` and `height` in pixels, and its
-        `timeline`. A street clip has its `frames` instead: file names in the folder `path`, or START:STOP:STEP of the
-        video `path`. A frame of CamVid has the path of its `labels`.
+        One row per file, with its `name`, `source`, `licence` and `fingerprint`. In three manifests, it also has its
+        `path` at the source, its `width` and `height` in pixels, and these columns:
+
+        - `clips`: the `start` of the excerpt, its length in `seconds`, and its `timeline`.
+        - `streets`: its `fps`, and its `frames`: file names in the folder `path`, or START:STOP:STEP of that video.
+        - `camvid`: the path of its `labels`.
 
     Raises:
         ValueError: There is no such manifest.

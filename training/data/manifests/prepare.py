@@ -10,7 +10,7 @@ import zipfile
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 import numpy as np
@@ -64,24 +64,13 @@ def prepare_manifest(
         FetchError: A source does not answer or keeps failing, or the label maps cannot be downloaded.
     """
     rows = read_manifest(name)
-    dataset = CocoFiles(coco, downloads=out)
-    folder = out / name
-    values = _label_values(name)
+    write_row = _writers(CocoFiles(coco, downloads=out))[name]
 
     failures = {}
     server_errors = 0
     for done, row in enumerate(rows, start=1):
         try:
-            if row["source"] == "coco":
-                _write_labelled_image(row, folder, dataset, values)
-            elif "labels" in row:
-                write_camvid_frame(row, folder)
-            elif "frames" in row:
-                write_street_clip(row, folder)
-            elif "seconds" in row:
-                _write_clip(row, folder)
-            else:
-                _write_photograph(row, folder)
+            write_row(row, out / name)
         except (ValueError, VideoError) as error:  # this file is missing or damaged; the others may be fine
             failures[row["name"]] = str(error)
             server_errors += isinstance(error, ServerError)
@@ -93,6 +82,23 @@ def prepare_manifest(
             server_errors = 0
         progress(done, len(rows))
     return failures
+
+
+def _writers(coco: CocoFiles) -> dict[str, Callable[[Row, Path], None]]:
+    """Return, for each manifest, the function that writes one of its rows into its folder."""
+    labelled = partial(_write_labelled_image, dataset=coco)
+    return {
+        "camvid": write_camvid_frame,
+        "clips": _write_clip,
+        "coco_held_out": labelled,
+        "coco_stuff": labelled,
+        "coco_things": partial(labelled, things_only=True),
+        "coco133": partial(labelled, panoptic=True),
+        "coco133_held_out": partial(labelled, panoptic=True),
+        "coco133_things": partial(labelled, panoptic=True, things_only=True),
+        "photographs": _write_photograph,
+        "streets": write_street_clip,
+    }
 
 
 class CocoFiles:
@@ -169,7 +175,10 @@ def _reporting_damage(archive: Path | str) -> Iterator[None]:
         raise OSError(f"{archive} is damaged: {error}; delete it to download it again") from error
 
 
-def _write_labelled_image(row: Row, folder: Path, dataset: CocoFiles, values: np.ndarray) -> None:
+def _write_labelled_image(
+    row: Row, folder: Path, *, dataset: CocoFiles, panoptic: bool = False, things_only: bool = False
+) -> None:
+    """Write an image of COCO and its label map; the keywords are those of `_relabelled`."""
     image_path = folder / "images" / f"{row['name']}.jpg"
     labels_path = folder / "labels" / f"{row['name']}.png"
     if image_path.is_file() and labels_path.is_file():
@@ -182,25 +191,27 @@ def _write_labelled_image(row: Row, folder: Path, dataset: CocoFiles, values: np
     label_size = read_picture(label_map, "its label map").shape[:2]
     if label_size != pixels.shape[:2]:
         raise ValueError(f"its label map has the size {label_size}, expected {pixels.shape[:2]}")
-    if not np.array_equal(values, np.arange(len(values))):
-        label_map = _relabelled(label_map, values)
+    if panoptic or things_only:
+        label_map = _relabelled(label_map, panoptic=panoptic, things_only=things_only)
     write_file(labels_path, label_map)
     write_file(image_path, image)
 
 
-def _label_values(manifest: str) -> np.ndarray:
-    """Return the label (256,) uint8 that each value of COCO-Stuff's maps gets in the data of a manifest."""
+def _relabelled(label_map: bytes, *, panoptic: bool, things_only: bool) -> bytes:
+    """Convert the PNG file of a COCO-Stuff label map.
+
+    Args:
+        panoptic: Merge its classes into the 133 of COCO's panoptic task.
+        things_only: Leave stuff unlabelled.
+    """
     values = np.arange(256, dtype=np.uint8)
-    if manifest.startswith("coco133"):
+    if panoptic:
         values[:] = UNLABELLED
         for label, (_, merged) in enumerate(CLASSES.values()):
             values[[*merged]] = label
-    if manifest.endswith("_things"):
+    if things_only:
         values[FIRST_STUFF:] = UNLABELLED
-    return values
 
-
-def _relabelled(label_map: bytes, values: np.ndarray) -> bytes:
     labels = values[np.array(Image.open(io.BytesIO(label_map)))]
     file = io.BytesIO()
     Image.fromarray(labels).save(file, "PNG")

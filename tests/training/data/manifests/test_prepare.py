@@ -219,6 +219,11 @@ def test_manifests_match_the_cards():
     assert " | ".join(str(licences[f"CC-{name}-2.0"]) for name in order) in card_of("midway_dinov2")
 
 
+def test_every_manifest_has_a_writer(tmp_path, monkeypatch):
+    monkeypatch.setattr(prepare, "read_manifest", lambda name: [])
+    assert [prepare_manifest(name, tmp_path) for name in list_manifests()] == [{}] * 10
+
+
 def test_unknown_manifest_is_refused():
     with pytest.raises(ValueError, match="imagenet"):
         read_manifest("imagenet")
