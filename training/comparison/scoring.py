@@ -1,12 +1,13 @@
 """Score runs and checkpoints, one encoder at a time."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby, islice
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
+import torch
 from PIL import Image, ImageOps
 
 from midway_hub._utils.progress import Progress, no_progress
@@ -78,7 +79,9 @@ def compare(
     except (ImportError, OSError, RuntimeError, ValueError) as error:  # the other scores need no footage
         caveats.append(f"Motion is not scored on {runs[0].directory}: {str(error).rstrip('.')}.")
 
-    probes = _Probes(key, linear=probe, motion=motion_probe, masks=mask_probe)
+    probes = _Probes(
+        key, linear=probe, motion=motion_probe, masks=mask_probe, preview_sizes=[truth.shape for _, truth in previews]
+    )
 
     run_settings = RunSettings(candidates)
     if run_settings.redraws_encoder():
@@ -86,42 +89,49 @@ def compare(
             "Runs with other dynamics also started from other encoders. To change only the dynamics, train them with "
             "method.initial.independent_encoder=true."
         )
-    groups = run_settings.group_seeds()
-    first = next((group for group in groups if group[0].record), groups[0])
-    runs_in_order = [*first, *(each for group in groups if group is not first for each in group)]
-    titles = []
-
-    def load() -> Iterator[tuple[Candidate, Any]]:
-        """Yield the starts just before their runs, with which they may share a frozen encoder."""
-        for candidate in first:
-            title, network = candidate.load_start()
-            titles.append(title)
-            yield Candidate(f"{title} of {candidate.name}"), network.to(chosen_device)
-        for candidate in runs_in_order:
-            yield candidate, candidate.load().to(chosen_device)
-        yield Candidate("fixed filters"), FixedFilters()
-
-    # Consecutive networks with the same encoders are scored together
-    entries: list[Entry] = []
-    settings: dict[str, Any] = {}
-    total = len(first) + len(candidates) + 1
-    progress("scoring", 0, total)
-    for _, alike in groupby(load(), key=lambda loaded: encoder_outputs(loaded[1])):
-        while together := list(islice(alike, MAX_SHARING)):
-            entries += probes.score(together, [truth.shape for _, truth in previews])
-            settings |= {each.name: run_settings.differing_values(each, network) for each, network in together}
-            progress("scoring", len(entries), total)
-
-    # The candidates in the given order, then the references
-    by_name = {entry.name: entry for entry in entries[len(first) : -1]}
-    rows = [
-        Row(_names(group), entries=[by_name[each.name] for each in group], settings=settings[group[-1].name])
-        for group in groups
-    ]
-    rows.append(Row(f"{titles[-1]} of {_names(first)}", entries=entries[: len(first)], is_reference=True))
-    rows.append(Row(entries[-1].name, entries=entries[-1:], is_reference=True))
+    rows = _score_rows(run_settings, probes, chosen_device, progress)
     pairs = motion_probe.pairs if motion_probe else None
     return Comparison(rows, score=key, labels=probe.labels, previews=previews, motion=pairs, caveats=tuple(caveats))
+
+
+def _score_rows(run_settings: RunSettings, probes: _Probes, device: torch.device, progress: Progress) -> list[Row]:
+    """Return a row for each group of seeds in the given order, then the first run's start and the fixed filters."""
+    groups = run_settings.group_seeds()
+    first = next((group for group in groups if group[0].record), groups[0])
+    rows = [Row(_names(group), entries=[]) for group in groups]
+    start_row = Row(_names(first), entries=[], is_reference=True)
+    filter_row = Row("fixed filters", entries=[], is_reference=True)
+    start_title = ""  # such as "untrained start"; loading a start tells which
+
+    def load() -> Iterator[_Loaded]:
+        """Yield the starts just before their runs, with which they may share a frozen encoder."""
+        nonlocal start_title
+        for candidate in first:
+            start_title, network = candidate.load_start()
+            yield _Loaded(start_row, Candidate(f"{start_title} of {candidate.name}"), network.to(device))
+        for group, row in sorted(zip(groups, rows, strict=True), key=lambda pair: pair[0] is not first):
+            yield from (_Loaded(row, candidate, candidate.load().to(device)) for candidate in group)
+        yield _Loaded(filter_row, Candidate(filter_row.name), FixedFilters())
+
+    # Consecutive networks with the same encoders are scored together
+    done, total = 0, len(first) + sum(map(len, groups)) + 1
+    progress("scoring", done, total)
+    for _, alike in groupby(load(), key=lambda loaded: encoder_outputs(loaded.network)):
+        while together := list(islice(alike, MAX_SHARING)):
+            for loaded, entry in zip(together, probes.score(together), strict=True):
+                loaded.row.entries.append(entry)
+                loaded.row.settings.update(run_settings.differing_values(loaded.candidate, loaded.network))
+            done += len(together)
+            progress("scoring", done, total)
+    return [*rows, replace(start_row, name=f"{start_title} of {start_row.name}"), filter_row]
+
+
+class _Loaded(NamedTuple):
+    """A network to score, and the row that gets its results."""
+
+    row: Row
+    candidate: Candidate
+    network: Any
 
 
 @dataclass(frozen=True)
@@ -132,17 +142,18 @@ class _Probes:
     linear: LinearProbe
     motion: MotionProbe | None
     masks: MaskProbe | None
+    preview_sizes: Sequence[tuple[int, ...]]  # (H, W) of each preview
 
-    def score(self, loaded: Sequence[tuple[Candidate, Any]], sizes: Sequence[tuple[int, ...]]) -> Iterator[Entry]:
-        """Score networks that have the same encoders, and predict the labels of the previews at their `sizes`."""
-        candidates, networks = zip(*loaded, strict=True)
+    def score(self, loaded: Sequence[_Loaded]) -> Iterator[Entry]:
+        """Score networks that have the same encoders, and predict the labels of the previews."""
+        _, candidates, networks = zip(*loaded, strict=True)
         try:
             result = self.linear(networks[0])
             motion = self.motion(networks) if self.motion else [{}] * len(networks)
         except ValueError as error:
             raise ValueError(f"{_names(candidates)}: {error}") from error
         shared = {self.key: result.miou} | ({MASKS: self.masks(networks[0])} if self.masks else {})
-        shown = zip(evenly_spaced(result.logits, NUM_PREVIEWS), sizes, strict=True)
+        shown = zip(evenly_spaced(result.logits, NUM_PREVIEWS), self.preview_sizes, strict=True)
         predictions = [upsampled_argmax(logits, *size) for logits, size in shown]
 
         for candidate, scores in zip(candidates, motion, strict=True):
