@@ -8,7 +8,7 @@ from typer import Argument, Option
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import UNFINISHED, counted, describe_speed, exit_after_failures, show
-from midway_hub.media.sources import CLIPS, FILES, find_clips
+from midway_hub.media.sources import MOTION, find_clips
 from midway_hub.registry import DEFAULT_SIDE
 
 
@@ -254,6 +254,7 @@ def features(
     from midway_hub.inference.core.stored_models import model_of_files
     from midway_hub.inference.features.stages import feature_processor
     from midway_hub.inference.features.tables import save_table
+    from midway_hub.jobs.feature_inputs import accepted_inputs
     from midway_hub.jobs.features import extract_features
     from midway_hub.jobs.file_job import model_of_folder
     from midway_hub.jobs.lerobot import extract_lerobot
@@ -288,7 +289,8 @@ def features(
         if format == "lerobot":
             stored = model_of_files(path.glob("data/*/*.parquet"))
         else:
-            stored = model_of_folder(path, find_clips(inputs, CLIPS if motion else FILES, parts=True), format)
+            sources = find_clips(inputs, accepted_inputs(frames.reading(), motion=motion))
+            stored = model_of_folder(path, sources, format)
     name, net = runtime.model_for(model, stored)
     processor = feature_processor(net, _size_value(size), stored)
 
@@ -355,7 +357,7 @@ def motion(
     path = Path(out)
     check_not_inputs(model_files(model), [path])
     resumes = path.is_dir() and not overwrite
-    stored = model_of_folder(path, find_clips(inputs, CLIPS, parts=True), format) if resumes else None
+    stored = model_of_folder(path, find_clips(inputs, MOTION), format) if resumes else None
     name, net = runtime.model_for(model, stored)
     with console.job_bars() as progress:
         result = extract_motion(

@@ -17,7 +17,7 @@ from midway_hub.jobs.file_job import FileJob, FileTask
 from midway_hub.jobs.job import Finish, Outcome, Report, Written
 from midway_hub.jobs.pipeline import batched_outcomes
 from midway_hub.media.inputs import check_times
-from midway_hub.media.sources import Sources, StrPath
+from midway_hub.media.sources import Sources, StrPath, own_name
 from midway_hub.models.processing.validation import need_finite
 
 
@@ -86,7 +86,7 @@ class ArrayJob(FileJob):
             task,
             model=with_relative_paths(source, task.output.parent),
             weights_sha256={} if loaded is None else dict(loaded.sha256),
-            source_name=[path.resolve().name if path.is_dir() else path.name for path in task.source.paths],
+            source_name=[*map(own_name, task.source.paths)],
             reader=frames.clip.reader,
             frame_size=size,
             input_size=size and self._settings.processor._geometry([size], "images").model_size,

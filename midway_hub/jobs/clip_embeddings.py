@@ -22,8 +22,8 @@ from midway_hub.jobs.embeddings import VECTORS, run_embedding_job
 from midway_hub.jobs.extractors import Extractor, Frames, Settings
 from midway_hub.jobs.job import JobResult, RunOptions
 from midway_hub.media.clip import ALL_FRAMES, Clip, Reading
-from midway_hub.media.inputs import check_times, cut_segment, open_frame_folder, open_source
-from midway_hub.media.sources import CLIPS, Inputs, Source, StrPath, find_clips
+from midway_hub.media.inputs import check_times
+from midway_hub.media.sources import CLIPS, TABLE_ROWS, Inputs, StrPath, find_clips
 from midway_hub.models.network import MidwayNetwork
 
 
@@ -57,7 +57,7 @@ def extract_clip_embeddings(
     if part not in get_args(Part):
         raise ValueError(f"part must be one of {', '.join(get_args(Part))}, got {part!r}")
     check_window(window)
-    sources = find_clips(inputs, CLIPS, for_table=True)
+    sources = find_clips(inputs, (*CLIPS, *TABLE_ROWS))
     check_times(sources.items, reading, WINDOW if window else "")
     return run_embedding_job(
         _ClipExtractor(ClipEncoder(net, size, batch), window, part),
@@ -81,12 +81,6 @@ class _ClipExtractor(Extractor):
     def request(self) -> dict[str, Any]:
         size = short_side(self.encoder.size)
         return {"kind": "clips", "descriptor": DESCRIPTOR, "size": size, "window": self.window, "part": self.part}
-
-    def open(self, source: Source, reading: Reading) -> Clip:
-        (path,) = source.paths
-        if path.is_dir():
-            return cut_segment(open_frame_folder(path, reading), source.seconds)
-        return open_source(source, reading)
 
     def count(self, frames: Frames) -> int:
         return len(self.read(frames))

@@ -29,8 +29,9 @@ from midway_hub.jobs.provenance import as_metadata, without_default_rate
 from midway_hub.jobs.records import OutputExistsError
 from midway_hub.media.checksums import BLANK, CHECKSUM
 from midway_hub.media.clip import ALL_FRAMES, Clip, Reading
-from midway_hub.media.sources import CLIPS, FILES, Inputs, Source, Sources, StrPath, find_clips
-from midway_hub.media.video.images import FOLDER_FPS, numbered_pictures
+from midway_hub.media.series import select_frames
+from midway_hub.media.sources import CLIPS, FILES, TABLE_ROWS, Inputs, Source, Sources, StrPath, find_clips
+from midway_hub.media.video.images import FOLDER_FPS
 from midway_hub.media.video.timing import IMAGE_TIMING
 from midway_hub.migrations.result_folders import predates_checksums, table_keys
 from midway_hub.models.network import MidwayNetwork
@@ -80,7 +81,7 @@ def extract_embeddings(
     """
     stored = None if overwrite else model_of_table(Path(output), inputs, clips=False)
     settings = Settings(net, reading, batch, feature_processor(net, size, stored), "safetensors")
-    sources, frames = _select_images(find_clips(inputs, for_table=True), reading)
+    sources, frames = _select_images(find_clips(inputs, (*FILES, *TABLE_ROWS)), reading)
     return run_embedding_job(
         _FrameExtractor(settings, FeatureOptions(keep=(VECTORS,))),
         settings,
@@ -121,7 +122,7 @@ def _select_images(sources: Sources, reading: Reading) -> tuple[Sources, Sequenc
 
 def _are_frames(images: list[Path]) -> bool:
     with suppress(OSError, ValueError):
-        return images == [*numbered_pictures(images[0].parent)]
+        return images == select_frames(images[0].parent)
     return False
 
 
@@ -145,11 +146,8 @@ def check_table(path: Path) -> None:
 def model_of_table(table: Path, inputs: Inputs, *, clips: bool) -> StoredModel | None:
     """Return the model that made a table's parts, or without any the table itself."""
     parts = table.with_suffix(PARTS_SUFFIX)
-    stored = (
-        model_of_folder(parts, find_clips(inputs, CLIPS if clips else FILES, for_table=True), "safetensors")
-        if parts.is_dir()
-        else None
-    )
+    kinds = (*(CLIPS if clips else FILES), *TABLE_ROWS)
+    stored = model_of_folder(parts, find_clips(inputs, kinds), "safetensors") if parts.is_dir() else None
     return stored or model_of_files([table])
 
 
@@ -179,7 +177,7 @@ def run_embedding_job(
         raise OutputExistsError(f"{table} exists, and {reason}; {ADVICE}")
     result = job.run(**running)
 
-    rows = sources.as_listed or sources.items
+    rows = sources.as_listed
     frame_rate = settings.reading.frame_rate or FOLDER_FPS
 
     def write(path: Path, outputs: Mapping[str, Path], state: Mapping[str, str]) -> None:

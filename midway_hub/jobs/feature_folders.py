@@ -1,11 +1,14 @@
 """The job of `features` and `motion`, which keeps its folder fit to be read as one dataset."""
 
-from collections.abc import Collection, Iterator, Mapping
+import logging
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from types import MappingProxyType
 from typing import Any
+
+import numpy as np
 
 from midway_hub._utils.files.json import load_json
 from midway_hub.inference.core.array_files import read_metadata
@@ -17,11 +20,18 @@ from midway_hub.jobs.merging import PARTS_SUFFIX
 from midway_hub.jobs.provenance import as_metadata
 from midway_hub.jobs.records import OutputExistsError
 from midway_hub.media.checksums import INPUT_CHECKSUM
+from midway_hub.media.clip import Clip
+from midway_hub.media.finding import IMAGE_SUFFIXES, files_in
+from midway_hub.media.inputs import lacks_times
 from midway_hub.media.listed_paths import LISTED_PATH
+from midway_hub.media.sources import Source, own_name
+from midway_hub.media.time_steps import RATE_TOLERANCE, ROUNDING
 from midway_hub.models.fingerprints import short_fingerprint
 from midway_hub.models.provenance import DYNAMICS_FINGERPRINT, ENCODER_FINGERPRINT
 
 CONTENT_CHECKSUM = "content_checksum"  # key of the metadata; unlike `INPUT_CHECKSUM`, it survives renaming the input
+
+logger = logging.getLogger("midway_hub")
 
 type Contents = tuple[str | None, tuple[float, float] | None]
 """The checksum of an input, and the seconds of its part."""
@@ -37,21 +47,49 @@ class FeatureJob(ArrayJob):
     _stored: Mapping[Contents, Path] = MappingProxyType({})
     _checksummed_names: Collection[str] = ()  # of the inputs whose only recorded checksum includes their name
 
+    _has_warned_of_rate = False
+
     def plan(self, share: slice) -> list[FileTask]:
         tasks = super().plan(share)
-        if self._file is not None or not any(map(_is_new, tasks)):
-            return tasks
+        new = [task.source for task in tasks if _is_new(task) or self._file]
+        if self._file is None:
+            self._check_folder(new)
+        untimed = [source for source in new if lacks_times(source, self._settings.reading)]
+        if untimed and self.output_of(untimed[0]).suffix != ".npy":
+            logger.warning(
+                "frames such as those of %s have no times, so NaN is stored; for times, give their rate with "
+                "--frame-rate (frame_rate=)",
+                untimed[0],
+            )
+        return tasks
 
+    def _check_folder(self, new: Sequence[Source]) -> None:
+        """Compare the other outputs with those that are about to be written for some sources, and count them."""
         planned = as_metadata(self.request)
         stored = {}
         names = set()
+        others = {}  # the name of each one's source
         for path, metadata in self._other_outputs():
+            source_names = load_json(metadata["source_name"])
+            others[path] = (path.parent.relative_to(self.folder) / "--".join(source_names)).as_posix()
+            if not new:
+                continue
             _check_settings(path, metadata, planned)
             stored[metadata.get(CONTENT_CHECKSUM) or metadata.get(INPUT_CHECKSUM), part_of(path, metadata)] = path
             if CONTENT_CHECKSUM not in metadata:
-                names.update(load_json(metadata["source_name"]))
+                names.update(source_names)
         self._stored, self._checksummed_names = stored, names
-        return tasks
+        if not others:
+            return
+
+        _refuse_same_frames(new, {name: path for path, name in others.items()})
+        logger.warning(
+            "outputs in %s that belong to none of these inputs: %d, such as %s. They are kept, and are part of the "
+            "folder's dataset; delete those that are out of date, or select the others with FeatureDataset(table=)",
+            self.folder,
+            len(others),
+            next(iter(others)),
+        )
 
     def _other_outputs(self) -> Iterator[tuple[Path, Mapping[str, str]]]:
         own = set(map(self.output_of, self.sources))
@@ -69,6 +107,14 @@ class FeatureJob(ArrayJob):
         if self._stored and _is_new(task):
             self._refuse_duplicate(task)
         with super()._open(task) as frames:
+            if not self._has_warned_of_rate and _misses_samples(frames.clip):
+                self._has_warned_of_rate = True
+                logger.warning(
+                    "%s has fewer than %g frames per second, or pauses, and no frame is taken twice; use a lower "
+                    "--sample-fps (sample_fps=), or take the times of rows from their timestamps",
+                    task.source,
+                    frames.clip.sample_fps,
+                )
             yield frames
 
     def _refuse_duplicate(self, task: FileTask) -> None:
@@ -103,12 +149,49 @@ def _is_new(task: FileTask) -> bool:
     return bool(task.conflict) or not task.output.exists()
 
 
+def _misses_samples(clip: Clip) -> bool:
+    """Return whether some of the regular times of `sample_fps` have no frame, so that rows fall behind them."""
+    if clip.sample_fps is None:
+        return False
+    steps = np.diff(clip.times) * clip.sample_fps  # 1 on average, and always below 2 if there are enough frames
+    return bool(steps.max() > 2 - ROUNDING or steps.sum() > 1 + len(steps) * (1 + RATE_TOLERANCE))
+
+
+def _refuse_same_frames(sources: Iterable[Source], outputs: Mapping[str, Path]) -> None:
+    """Raise an OutputExistsError if a folder's frames would be stored both as a clip and as single images.
+
+    Args:
+        sources: Those whose outputs are about to be written.
+        outputs: The other outputs, by the names of their sources.
+    """
+    has_images = any(name.lower().endswith(IMAGE_SUFFIXES) for name in outputs)
+    for source in sources:
+        path = source.paths[0]
+        names = []
+        if source.kind == "image":
+            names = [source.name.rpartition("/")[0] or own_name(path.parent)]
+        elif has_images and path.is_dir():
+            # The images of a folder that was itself the input have no folder in their names.
+            folders = (source.file_name,) if "/" in source.file_name else (source.file_name, "")
+            names = [PurePosixPath(folder, image.name).as_posix() for image in files_in(path) for folder in folders]
+        if other := next(filter(None, map(outputs.get, names)), None):
+            raise OutputExistsError(
+                f"{source} is already stored in {other}, so the folder would have these frames both as a clip and as "
+                "single images; use another folder. Frames are read as a clip with --motion, --every, --sample-fps, "
+                "--start, --end or --frame-rate"
+            )
+
+
 def _check_settings(path: Path, stored: Mapping[str, str], planned: Mapping[str, str]) -> None:
     """Raise an OutputExistsError if files with the planned metadata cannot share a folder with a stored one."""
     if differing := differing_settings(stored, planned):
         raise OutputExistsError(
             f"{path} was {_describe(differing, stored, planned)}; do the same, or use another folder"
         )
+
+    if stored.get("motion") != planned.get("motion"):
+        used = "with" if "motion" in stored else "without"
+        raise OutputExistsError(f"{path} was computed {used} --motion; do the same, or use another folder")
 
     # Latents can be compared only if their pairs span the same time.
     before, now = stored_request(stored) or {}, stored_request(planned) or {}

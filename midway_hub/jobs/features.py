@@ -23,12 +23,13 @@ from midway_hub.inference.features.stages import (
 from midway_hub.jobs.disk_forecast import SAMPLE_FPS
 from midway_hub.jobs.extractors import Extractor, Frames, Settings
 from midway_hub.jobs.feature_folders import FeatureJob
+from midway_hub.jobs.feature_inputs import find_inputs
 from midway_hub.jobs.file_job import names_a_file
 from midway_hub.jobs.job import JobResult, RunOptions
 from midway_hub.jobs.pair_spans import PairSpans
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.inputs import open_source
-from midway_hub.media.sources import CLIPS, FILES, Inputs, Source, StrPath, find_clips
+from midway_hub.media.sources import Inputs, Source, StrPath
 from midway_hub.models.config import normalise_layers
 from midway_hub.models.network import MidwayNetwork, Network, OutputFormat
 from midway_hub.models.processing import MidwayImageProcessor
@@ -70,11 +71,12 @@ def extract_features(
     sources. A batch may span several of them. Only a few batches are in memory, however long a video is.
 
     A source fails if the folder already has its frames in an output that belongs to none of the inputs, as after a
-    video was moved or renamed. Otherwise a dataset would have that video twice.
+    video was moved or renamed. Otherwise a dataset would have that video twice. A warning counts such outputs.
 
     Args:
         net: The network, in eval mode, in the precision and on the device to compute with.
-        inputs: Images, videos, folders and `.txt` lists, as for `find_clips`.
+        inputs: Images, videos, folders and lists, as for `find_clips`. A folder of numbered frames is one clip if a
+            list names it, or if any of `motion`, `every`, `sample_fps`, `frame_rate`, `start` and `end` is set.
         output: A folder. For one source it may be a file, which is replaced: .safetensors, .npz, .parquet, or .npy,
             which contains only the first of `last`, `cls` and the layers that is stored.
         layers: Further blocks to store, from 0; negatives count from the last.
@@ -103,7 +105,7 @@ def extract_features(
         reason, and the others continue.
 
     Raises:
-        ValueError: An option is out of range, or as `find_clips`.
+        ValueError: An option is out of range, or as `find_inputs`.
         OutputExistsError: The folder has outputs that were made with other settings; raised before any work.
         StorageError: An output cannot be written, as on a full disk.
     """
@@ -127,7 +129,7 @@ def extract_features(
     settings = Settings(net, reading, batch, processor or feature_processor(net, None), format)
     options = FeatureOptions(tuple(name for name in KEEPABLE if name in keep), wanted, network, output_format)
     job = MotionExtractor(settings, gap, options) if motion else FeatureExtractor(settings, options)
-    sources = find_clips(inputs, CLIPS if motion else FILES, parts=True)
+    sources = find_inputs(inputs, reading, motion=motion)
     return FeatureJob(job, settings, sources, output, overwrite=overwrite).run(**running)
 
 
@@ -181,14 +183,14 @@ def extract_motion(
         reason, and the others continue.
 
     Raises:
-        ValueError: An option is out of range, the network has no dynamics, or as `find_clips`.
+        ValueError: An option is out of range, the network has no dynamics, or as `find_inputs`.
         OutputExistsError: The folder has outputs that were made with other settings; raised before any work.
         StorageError: An output cannot be written, as on a full disk.
     """
     reading = Reading(every, start, end, reader, stretch, sample_fps=sample_fps, frame_rate=frame_rate)
     settings = Settings(net, reading, batch, processor or feature_processor(net, None), format)
     job = MotionExtractor(settings, gap)
-    sources = find_clips(inputs, CLIPS, parts=True)
+    sources = find_inputs(inputs, reading, motion=True)
     return FeatureJob(job, settings, sources, output, overwrite=overwrite).run(**running)
 
 

@@ -9,6 +9,8 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Unpack
 
+import numpy as np
+
 from midway_hub._utils.files.backups import Backup
 from midway_hub._utils.files.changes import as_json, changes
 from midway_hub._utils.files.json import load_json
@@ -20,7 +22,7 @@ from midway_hub.inference.core.array_files import FORMATS, read_arrays
 from midway_hub.inference.core.stored_models import StoredModel, model_of_files
 from midway_hub.jobs.extractors import Settings
 from midway_hub.jobs.job import Job, JobResult, Outputs, RunOptions, Task
-from midway_hub.jobs.provenance import as_metadata
+from midway_hub.jobs.provenance import as_metadata, without_default_rate
 from midway_hub.jobs.receipt_store import ReceiptStore
 from midway_hub.jobs.receipts import Receipt
 from midway_hub.jobs.records import MISREAD, OutputExistsError, refuse_conflicts
@@ -29,6 +31,7 @@ from midway_hub.jobs.sharing import may_be_alone
 from midway_hub.jobs.truncation import inspect_arrays
 from midway_hub.media.checksums import INPUT_CHECKSUM, read_checksum
 from midway_hub.media.clip import Reading
+from midway_hub.media.finding import is_frame_sequence
 from midway_hub.media.identity import DECODING_REVISION, InputFiles
 from midway_hub.media.image_clips import ImageClip
 from midway_hub.media.inputs import open_source, with_shared_scales
@@ -140,7 +143,7 @@ class FileJob(Job[FileTask]):
             is_same_input: bool | None = metadata[INPUT_CHECKSUM] == inputs.checksum
         else:
             is_same_input = is_input_of_arrays(stored, source.paths, inputs.files)
-        if conflict := describe_mismatch(upgrade_array_request(stored), self.request, changes):
+        if conflict := self._mismatch(task.source, stored):
             return replace(task, conflict=conflict)
         if is_same_input is False:
             return replace(task, conflict="the files of its source have changed")
@@ -148,6 +151,8 @@ class FileJob(Job[FileTask]):
             return replace(task, conflict=MISREAD)
         if not self._has_scale(source, tuple(load_json(metadata.get("scale", "[]"))) or None):
             return replace(task, conflict="deep frames share one scale, and it was made with another")
+        if condition == "intact" and self._lacks_times(source, output):
+            return replace(task, conflict="it has no times, since it was made without --frame-rate")
         if condition == "intact" and not self._has_start(source, output):
             return replace(task, conflict="it has frames from before the start of its part")
 
@@ -164,6 +169,19 @@ class FileJob(Job[FileTask]):
             refuse_conflicts({task.output: task.conflict for task in tasks})
         remove_leftovers(self.folder, warn=len(tasks) == len(self.sources))
         return tasks
+
+    def _mismatch(self, source: Source, stored: Mapping[str, Any]) -> str:
+        """Say how the request of an output differs from the job's. A frame rate concerns only frames without times."""
+        before, now = map(without_default_rate, (upgrade_array_request(stored), self.request))
+        if not is_frame_sequence(source.paths[0]):
+            before["frame_rate"] = now["frame_rate"] = None
+        return describe_mismatch(before, now, changes)
+
+    def _lacks_times(self, source: Source, output: Path) -> bool:
+        """Return whether an output has NaN in place of the times that the job's frame rate would give it."""
+        if self._settings.reading.frame_rate is None or not is_frame_sequence(source.paths[0]):
+            return False
+        return bool(np.isnan(read_arrays(output, "timestamps".__eq__)["timestamps"]).any())
 
     def _has_scale(self, source: Source, stored: tuple[float, ...] | None) -> bool:
         """Return whether a source is read with a stored scale. None is that of an image by itself."""
@@ -191,7 +209,7 @@ class FileJob(Job[FileTask]):
         """Keep the receipt of a block that writes the output, unless another run has written it with other options."""
         if task.receipt and not self.overwrite and task.output.exists():
             stored = stored_request(inspect_arrays(task.output)[1])
-            if stored and (conflict := describe_mismatch(upgrade_array_request(stored), self.request, changes)):
+            if stored and (conflict := self._mismatch(task.source, stored)):
                 raise OutputExistsError(
                     f"another run has written {task.output} meanwhile: {conflict}; use another folder"
                 )

@@ -1,7 +1,6 @@
 """Build an index of the windows of many videos."""
 
 import json
-import os
 from collections import Counter, deque
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -31,7 +30,7 @@ from midway_hub.jobs.records import claim_folder, read_record
 from midway_hub.media.checksums import BLANK, CHECKSUM
 from midway_hub.media.clip import Frame, Reading
 from midway_hub.media.outputs import resumable_folder
-from midway_hub.media.sources import CLIPS, Inputs, LeftOut, Source, Sources, StrPath, find_clips
+from midway_hub.media.sources import CLIPS, Inputs, LeftOut, Source, Sources, StrPath, as_paths, find_clips
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing import MidwayImageProcessor
 
@@ -149,7 +148,7 @@ def _find_videos(inputs: Inputs, folder: Path, recorded: Mapping[str, str]) -> t
     Returns:
         The videos, and their paths by name as the record stores them.
     """
-    given = [inputs] if isinstance(inputs, str | os.PathLike) else [*inputs]
+    given = as_paths(inputs)
     listings = [find_clips(each, CLIPS) for each in given] or [find_clips(given, CLIPS)]
     resolve_folder = cache(Path.resolve)
 

@@ -5,9 +5,8 @@ import logging
 import numpy as np
 
 from midway_hub.batching import Pairing
-from midway_hub.media.clip import Clip, VideoClip
+from midway_hub.media.clip import Clip
 from midway_hub.media.time_steps import StepRange, constant_rate, rate_advice
-from midway_hub.media.video.images import ImageReader
 
 logger = logging.getLogger("midway_hub")
 
@@ -20,8 +19,8 @@ class PairSpans:
         self._rates: set[float | None] = set()  # of the videos, as `constant_rate` returns them
 
     def add(self, clip: Clip, pairing: Pairing) -> None:
-        """Include the pairs of a clip, and warn when the spans first differ. Images have no times of their own."""
-        if self._range.is_uneven or not isinstance(clip, VideoClip) or clip.reader == ImageReader.name:
+        """Include the pairs of a clip, and warn when the spans first differ."""
+        if self._range.is_uneven or not clip.has_times:
             return
         times = clip.timestamps
         spans = (times[pairing.offset :] - times[: -pairing.offset])[:: pairing.stride]

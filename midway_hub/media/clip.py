@@ -83,6 +83,11 @@ class Reading:
                 "pass only one"
             )
 
+    @property
+    def concerns_time(self) -> bool:
+        """Whether any option selects frames or gives their rate."""
+        return (self.every, self.start, self.end, self.sample_fps, self.frame_rate) != (1, 0, None, None, None)
+
     def timing(self, name: object, own: Timing = IMAGE_TIMING) -> Timing:
         """Return when the frames of a source are shown: by its `own` timing, unless that is only assumed.
 

@@ -31,9 +31,15 @@ from midway_hub.media.signatures import HEAD_BYTES, signature_of
 logger = logging.getLogger("midway_hub")
 
 MAX_CACHED_BYTES = 2 * 2**30
+DOWNLOADS = "downloads"  # the folder in the cache, with one subfolder per URL
 TIMEOUT = 600.0  # seconds
 UNSAFE = re.compile(r'[\x00-\x1f<>:"/\\|?*]')  # characters that some file systems do not allow in names
 _VALIDATORS = {"etag": "If-None-Match", "last-modified": "If-Modified-Since"}
+
+
+def is_download(path: Path) -> bool:
+    """Return whether `cached_download` has chosen a path, whose folder then means nothing to the user."""
+    return path.parts[-4:-2] == ("midway_hub", DOWNLOADS)
 
 
 def cached_download(url: str, *, max_bytes: int = MAX_CACHED_BYTES, retry: RetryPolicy | None = None) -> Path:
@@ -51,9 +57,9 @@ def cached_download(url: str, *, max_bytes: int = MAX_CACHED_BYTES, retry: Retry
     check_address(url)
     key = hashlib.sha256(url.encode()).hexdigest()[:16]
     root = local_path(constants.HF_ASSETS_CACHE) / "midway_hub"
-    copy = _Copy.read(root / "downloads" / key)
+    copy = _Copy.read(root / DOWNLOADS / key)
     is_fresh = copy is not None and time.time() < copy.fresh_until
-    folder = (root if is_fresh else writable_cache(root)) / "downloads" / key
+    folder = (root if is_fresh else writable_cache(root)) / DOWNLOADS / key
     copy = _Copy.read(folder)
     if copy is not None and time.time() < copy.fresh_until:
         return folder / copy.name

@@ -30,12 +30,11 @@ from midway_hub.media.finding import files_in, is_frame_sequence, kind_of
 from midway_hub.media.image_clips import ImageClip, ImageStream, SingleImage, file_content, local_path, snapshot
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.sampling import sampled
-from midway_hub.media.series import select_frames
-from midway_hub.media.sources import Source, find_clips
+from midway_hub.media.series import one_series
+from midway_hub.media.sources import FILES, Source, find_clips
 from midway_hub.media.video import FrameReader, VideoError, open_images, open_video
 from midway_hub.media.video.depth import Range
 from midway_hub.media.video.images import ImageFilesReader, numbered_pictures
-from midway_hub.media.video.reader import FrameValueError
 from midway_hub.media.video.timing import (
     IMAGE_TIMING,
     decord_timing,
@@ -108,7 +107,7 @@ def open_clip(source: Any, reading: Reading = ALL_FRAMES, *, stream: bool = Fals
             f"expected a path, a URL, a PIL image, an array, a tensor or a list of frames, got {type(source).__name__}"
         )
 
-    timing = reading.timing(f"the {type(source).__name__}", timing)
+    timing = reading.timing("the input", timing)
     selected = islice(source, reading.start, reading.end, reading.every)
     numbered: Iterator[tuple[int, Any]] = zip(count(reading.start, reading.every), selected, strict=False)
     if reading.sample_fps is not None:
@@ -126,21 +125,10 @@ def open_clip(source: Any, reading: Reading = ALL_FRAMES, *, stream: bool = Fals
 
 
 def open_frame_folder(folder: Path, reading: Reading) -> Clip:
-    """Open the frames in a folder as a clip. A warning names its other images, such as a preview or optical flow.
-
-    Raises:
-        ValueError: The images are not the frames of one clip; and as `open_clip`.
-    """
-    try:
-        frames = select_frames(folder)
-    except ValueError as error:
-        raise FrameValueError(f"the images in folder {folder} are not the frames of one video: {error}") from None
-    if others := sorted(path.name for path in set(files_in(folder)) - set(frames)):
-        logger.warning("%s: skipped the images that are not its frames: %s", folder, some_of(others))
-
-    if not (others or reading.skip_broken):
+    """Open the frames in a folder as a clip; the errors are those of `numbered_pictures` and `open_clip`."""
+    if not reading.skip_broken:
         return VideoClip.open(folder, reading)
-    clip = open_clip(frames, reading)
+    clip = open_clip(numbered_pictures(folder), reading)
     clip.files = (folder.absolute(), *clip.files)  # results name a clip by its first file
     return clip
 
@@ -251,15 +239,13 @@ def _open_path(path: Path, reading: Reading, *, collection: bool) -> Clip:
         images: Sequence[Path] = files_in(path)
         if not images:
             raise ValueError(f"folder {path} contains no images; pass a folder of frames, or videos one by one")
-        if not (collection or reading.skip_broken):
-            return VideoClip.open(path, reading)
-        try:
-            images = numbered_pictures(path)
-        except ValueError:
-            if not collection:
-                raise
-        _warn_of_unused(path, set(path.iterdir()) - set(images))
-        return open_clip(images, reading, collection=collection)
+        if collection or reading.skip_broken:
+            _warn_of_unused(path, set(path.iterdir()) - set(images))
+        if not collection:
+            return open_frame_folder(path, reading)
+        with suppress(ValueError):
+            images = [path / name for name in one_series(image.name for image in images).names]
+        return open_clip(images, reading, collection=True)
 
     if not path.exists() and (matches := _matching_files(path)):
         return open_clip(
@@ -267,7 +253,7 @@ def _open_path(path: Path, reading: Reading, *, collection: bool) -> Clip:
             reading,
             collection=collection,
         )
-    sources = find_clips(path, parts=True).items
+    sources = find_clips(path, (*FILES, "part")).items
     if len(sources) == 1 and sources[0].kind == "video":
         return open_source(sources[0], reading)
     if kind_of(path) == "image":

@@ -84,10 +84,7 @@ def one_series(names: Iterable[str]) -> Series:
             f"{len(strays)} of {len(names)} file names do not match the pattern of the others "
             f"({', '.join(strays[:3])}); move those files elsewhere"
         )
-    if len(videos) > 1:
-        forms = ", ".join(f"{item.form} ({len(item.names)})" for item in videos[:4])
-        raise ValueError(f"the files are frames of {len(videos)} videos: {forms}; put each video in its own folder")
-    return videos[0]
+    return _only_video(videos)
 
 
 def select_frames(folder: Path) -> list[Path]:
@@ -101,10 +98,14 @@ def select_frames(folder: Path) -> list[Path]:
         raise ValueError("there are no images")
     series, _ = series_of(names)
     candidates = [each for each in series if not DERIVED_IMAGES.search(each.form)] or series
-    if len(candidates) > 1:
-        forms = ", ".join(each.form for each in candidates[:4])
-        raise ValueError(f"the files are frames of {len(candidates)} videos: {forms}; put each video in its own folder")
-    return [folder / name for name in candidates[0].names]
+    return [folder / name for name in _only_video(candidates).names]
+
+
+def _only_video(videos: Sequence[Series]) -> Series:
+    if len(videos) > 1:
+        forms = ", ".join(f"{item.form} ({len(item.names)})" for item in videos[:4])
+        raise ValueError(f"the files are frames of {len(videos)} videos: {forms}; put each video in its own folder")
+    return videos[0]
 
 
 def _of_one_form(names: list[str], rows: list[list[str]], texts: list[str]) -> list[Series]:

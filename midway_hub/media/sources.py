@@ -4,7 +4,7 @@ import logging
 import os
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
 from typing import Literal
@@ -15,23 +15,34 @@ from midway_hub._utils.messages import some_of
 from midway_hub._utils.urls import redact_urls
 from midway_hub.media import finding
 from midway_hub.media.clip_lists import is_clip_list, read_clip_list
-from midway_hub.media.natural_order import natural_path_key
+from midway_hub.media.natural_order import NUMBER, natural_path_key
 from midway_hub.media.own_outputs import FLOW_RECORD, SHOWN_FOLDERS, own_outputs
 from midway_hub.media.path_lists import read_list
 from midway_hub.media.series import select_frames
 from midway_hub.media.splits import splits_of_folders, without_held_out
-from midway_hub.media.video.images import numbered_pictures
 
 SHOWN_SUFFIXES = 7  # extensions per kind of file that an error lists
 
 Kind = Literal["image", "video", "pair"]
-Wanted = Kind | Literal["frames"]
+Accepted = Literal["image", "video", "frames", "listed frames", "pair", "listed pairs", "part", "missing"]
+"""What a caller of `find_clips` takes:
+
+- `"image"`, `"video"`: such files. A multi-page TIFF counts as a video.
+- `"frames"`: folders of frames, as `select_frames` defines them, each of which is one clip.
+- `"listed frames"`: only those folders of frames that a list names.
+- `"pair"`: exactly two images in place of all other inputs.
+- `"listed pairs"`: lines of a list with two images. The sources are then found and named as `flow` needs them.
+- `"part"`: parts of videos, whose times a table gives.
+- `"missing"`: files that a list names although they do not exist, each of which then fails alone.
+"""
 StrPath = str | os.PathLike[str]
 Inputs = StrPath | Sequence[StrPath]
 
-FILES: tuple[Wanted, ...] = ("image", "video")
-CLIPS: tuple[Wanted, ...] = ("video", "frames")
-PAIRS: tuple[Wanted, ...] = (*CLIPS, "pair")
+FILES: tuple[Accepted, ...] = ("image", "video")
+CLIPS: tuple[Accepted, ...] = ("video", "frames")
+MOTION: tuple[Accepted, ...] = (*CLIPS, "pair", "part")
+PAIRS: tuple[Accepted, ...] = (*CLIPS, "pair", "listed pairs")
+TABLE_ROWS: tuple[Accepted, ...] = ("part", "missing")  # what the tables of embeddings take besides
 
 logger = logging.getLogger("midway_hub")
 
@@ -92,73 +103,59 @@ class Sources:
 
     items: tuple[Source, ...]
     left_out: LeftOut = LeftOut()
-    as_listed: tuple[Source, ...] = ()  # for a table: the items as often as the inputs name them
+    as_listed: tuple[Source, ...] = ()  # the items as often as the inputs name them
 
 
-def find_clips(
-    inputs: Inputs, kinds: Sequence[Wanted] = FILES, *, parts: bool = False, for_table: bool = False
-) -> Sources:
-    """Find images and clips; a multi-page TIFF counts as a video.
+def find_clips(inputs: Inputs, kinds: Collection[Accepted] = FILES) -> Sources:
+    """Find images and clips.
 
     Each source is named after its path relative to the folder or list through which it was found. Files that a list
     names elsewhere keep their own name, preceded by their folders where names repeat.
 
     Args:
         inputs: Files, folders (searched recursively) and lists with one path per line, as for `read_clip_list`.
-        kinds: What to look for. With `"frames"`, the numbered images of a folder are one clip, unless there are videos
-            beside them, and the inputs may instead be exactly two images, which are a pair. With `"pair"` too, as
-            for flow, any folder with several images is a clip, and a line of a list may name two images.
-        parts: A list may give the times of parts of videos, which `open_source` then reads.
-        for_table: Each source becomes rows of a table. A list may then give `parts`, and a file that it names may be
-            missing, and fails alone. With `"frames"`, a folder of frames may contain other images.
+        kinds: What the caller accepts.
 
     Returns:
-        The sources in the order of the inputs, and what was skipped. With `"pair"`, a clip is named as the folder of
-        its files, and a pair of a list as their stem, `LIST/00000`. A single clip or list has no folder of its own.
+        The sources in the order of the inputs, and what was skipped. With `"listed pairs"`, a clip is named as the
+        folder of its files, and a pair of a list as their stem, `LIST/00000`. A single clip or list has no folder of
+        its own.
 
     Raises:
         FileNotFoundError: An input or an entry of a list does not exist.
         ValueError: There are no inputs, a folder or list is empty, a file is of another kind, a list gives times
             that would be ignored, or two outputs would have one name.
     """
-    paths = [Path(inputs)] if isinstance(inputs, str | os.PathLike) else [*map(Path, inputs)]
-    frame_folders = "frames" in kinds
-    for_flow = "pair" in kinds
-    file_kinds = [kind for kind in kinds if kind in ("image", "video")]
+    paths = as_paths(inputs)
+    for_flow = "listed pairs" in kinds
     if not paths:
-        raise ValueError(f"no inputs; pass {_wanted(file_kinds)}, folders of them, or a {finding.LIST_SUFFIX} list")
-    if frame_folders and (pair := _find_pair(paths, "flow" if for_flow else "motion")):
-        if for_table:
-            raise ValueError(f"expected videos, got the images {pair[0]} and {pair[1]}; for still images, use embed")
+        raise ValueError(f"no inputs; pass {_wanted(kinds)}, folders of them, or a {finding.LIST_SUFFIX} list")
+    if "pair" in kinds and (pair := _find_pair(paths, "flow" if for_flow else "motion")):
         source = Source(pair, f"{pair[0].name}--{pair[1].name}", "pair")
         return Sources(_named_for_flow([source]) if for_flow else (source,))
 
     items: list[Source] = []
     left_out = Counter[str]()
     comments = 0
-    list_frames = finding.files_in if for_flow else select_frames if for_table else numbered_pictures
     for path in paths:
         if path.is_dir():
-            sources, others = find_in_folder(
-                path, file_kinds, list_frames if frame_folders else None, for_flow=for_flow
-            )
+            sources, others = find_in_folder(path, kinds)
             left_out.update(other.suffix.lower() for other in others)
         elif not (is_clip_list(path) and path.exists()) or (for_flow and path.suffix.lower() != finding.LIST_SUFFIX):
-            sources = [_file_source(path, path.name, file_kinds)]
+            sources = [_file_source(path, path.name, kinds)]
         elif for_flow:
             sources = _in_list_of_pairs(path)
         else:
-            sources, skipped = _in_list(path, file_kinds, frame_folders=frame_folders, for_table=for_table)
+            sources, skipped = _in_list(path, kinds)
             comments += skipped
-            if not (parts or for_table) and any(source.seconds for source in sources):
-                raise ValueError(
-                    f"{path} gives start and end times, but this task reads only whole videos; trim the videos, or "
-                    "delete these columns"
-                )
         items += sources
     distinct = _without_collisions(items)
-    listed = tuple(items) if for_table else ()
-    return Sources(_named_for_flow(distinct) if for_flow else distinct, LeftOut(left_out, comments), listed)
+    return Sources(_named_for_flow(distinct) if for_flow else distinct, LeftOut(left_out, comments), tuple(items))
+
+
+def as_paths(inputs: Inputs) -> list[Path]:
+    """Return one input or several as a list of paths."""
+    return [Path(inputs)] if isinstance(inputs, str | os.PathLike) else [*map(Path, inputs)]
 
 
 def training_sources(sources: Sequence[Source], name: object) -> list[Source]:
@@ -169,21 +166,13 @@ def training_sources(sources: Sequence[Source], name: object) -> list[Source]:
     return without_held_out(sources, splits, name)
 
 
-def find_in_folder(
-    folder: Path,
-    kinds: Sequence[Kind],
-    list_frames: Callable[[Path], Sequence[Path]] | None = None,
-    *,
-    for_flow: bool = False,
-) -> tuple[list[Source], list[Path]]:
+def find_in_folder(folder: Path, kinds: Collection[Accepted]) -> tuple[list[Source], list[Path]]:
     """Find the sources below a folder.
 
     Args:
         folder: It is searched recursively, but for what `own_outputs` recognises.
-        kinds: What to look for.
-        list_frames: Returns the frames in a folder, or raises a ValueError. With it, a folder of frames is one video,
-            and a warning names the folders whose images are not used.
-        for_flow: Images may be frames even beside videos, and a folder keeps its name if there is a link to it.
+        kinds: As for `find_clips`. With `"listed pairs"`, images may be frames even beside videos, and a folder keeps
+            its name if there is a link to it.
 
     Returns:
         The files and then the folders of frames, each in natural order; and the files that belong to none of them.
@@ -191,43 +180,50 @@ def find_in_folder(
     Raises:
         ValueError: There are no sources.
     """
+    for_flow = "listed pairs" in kinds
     files = [(name, path, finding.kind_of(path)) for name, path in _named_files(folder, links_last=for_flow)]
     outputs = own_outputs(folder, [path for _, path, _ in files])
     files = [(name, path, kind) for name, path, kind in files if path not in outputs]
-    clips: list[Path] = []
-    if list_frames is not None:
+    clips: dict[Path, list[Path]] = {}
+    if "frames" in kinds:
         mixed = {
             path.parent for _, path, kind in files if not for_flow and (kind == "video" or path.name == FLOW_RECORD)
         }
         with_images = dict.fromkeys(path.parent for _, path, kind in files if kind == "image")
-        clips = [each for each in with_images if each not in mixed and _has_frames(each, list_frames)]
-        if skipped := [str(each) for each in with_images if each in mixed]:
+        clips = {each: frames for each in with_images if each not in mixed and (frames := _frames_in(each, kinds))}
+        if "image" not in kinds and (skipped := [str(each) for each in with_images if each in mixed]):
             logger.warning("skipped the images beside videos or flow files in %s", some_of(skipped, SHOWN_FOLDERS))
-    found = [Source((path,), name, kind) for name, path, kind in files if kind and kind in kinds]
+    in_clips = {frame for frames in clips.values() for frame in frames}
+    found = [
+        Source((path,), name, kind) for name, path, kind in files if kind and kind in kinds and path not in in_clips
+    ]
     found += [Source((clip,), _clip_name(clip, folder), "video") for clip in clips]
 
-    in_clips = set(clips)
-    others = [
-        path for _, path, kind in files if kind not in kinds and not (kind == "image" and path.parent in in_clips)
-    ]
+    others = [path for _, path, kind in files if kind not in kinds and not (kind == "image" and path.parent in clips)]
     if not found:
-        wanted = _wanted(kinds) + (" and no numbered frames of one clip" if list_frames else "")
+        wanted = _wanted(kinds) + (" and no numbered frames of one clip" if "frames" in kinds else "")
         endings = finding.count_endings(Counter(path.suffix.lower() for path in others))
         held = f"; it contains {endings}" if others else f"; expected {_usual_suffixes(kinds)}"
         raise ValueError(f"folder {folder} contains no {wanted} ({len(files)} other files){held}")
     return found, others
 
 
-def _has_frames(folder: Path, list_frames: Callable[[Path], Sequence[Path]]) -> bool:
-    """Return whether the images in a folder are a clip, and warn if they are not."""
+def _frames_in(folder: Path, kinds: Collection[Accepted]) -> list[Path]:
+    """Return the frames of the clip in a folder, if any. Where single images are accepted, frames must be numbered."""
     try:
-        frames = list_frames(folder)
+        frames = select_frames(folder)
+        if len(frames) == 1:
+            raise ValueError("a single image is not a clip")
     except ValueError as error:
-        logger.warning("skipped the images in %s: %s", folder, error)
-        return False
-    if len(frames) == 1:
-        logger.warning("skipped %s: a single image is not a clip", frames[0])
-    return len(frames) > 1
+        if "image" not in kinds:
+            logger.warning("skipped the images in %s: %s", folder, error)
+        return []
+    return frames if "image" not in kinds or all(NUMBER.search(frame.stem) for frame in frames) else []
+
+
+def own_name(path: Path) -> str:
+    """Return the name of a file, a folder or a link, also for a path such as `.`."""
+    return path.resolve().name if path.name in ("", "..") else path.name
 
 
 def _clip_name(clip: Path, folder: Path) -> str:
@@ -248,7 +244,7 @@ def missing_file(path: Path, *, where: str = "") -> FileNotFoundError:
     return FileNotFoundError(redact_urls(f"{where}there is no file {path}; {advice}"))
 
 
-def _file_source(path: Path, name: str, kinds: Sequence[Kind], *, where: str = "") -> Source:
+def _file_source(path: Path, name: str, kinds: Collection[Accepted], *, where: str = "") -> Source:
     """Return a file as a source, or refuse one that is missing or of another kind; `where` begins the error."""
     if not path.exists():
         raise missing_file(path, where=where)
@@ -257,6 +253,8 @@ def _file_source(path: Path, name: str, kinds: Sequence[Kind], *, where: str = "
     if path.is_dir() or kind is None or kind not in kinds:
         seen = "is a folder" if path.is_dir() else f"has the extension {path.suffix!r}"
         advice = "; run `pip install pillow-heif` to read it" if path.suffix.lower() in finding.HEIF_SUFFIXES else ""
+        if kind == "image" and "frames" in kinds:
+            advice = "; for still images, use embed"
         raise ValueError(f"{where}{path} {seen}; expected {_wanted(kinds)} ({_usual_suffixes(kinds)}){advice}")
     return Source((path,), name, kind)
 
@@ -274,22 +272,28 @@ def _find_pair(paths: Sequence[Path], command: str) -> tuple[Path, Path] | None:
     return first, second
 
 
-def _in_list(listing: Path, kinds: Sequence[Kind], *, frame_folders: bool, for_table: bool) -> tuple[list[Source], int]:
+def _in_list(listing: Path, kinds: Collection[Accepted]) -> tuple[list[Source], int]:
     """Find the files in a list, and how many of its lines are comments."""
-    lines, comments = read_clip_list(listing, give_up=not for_table)
-    may_be_missing = for_table and any((listing.parent / line.path).exists() for line in lines)
+    lines, comments = read_clip_list(listing, give_up="missing" not in kinds)
+    may_be_missing = "missing" in kinds and any((listing.parent / line.path).exists() for line in lines)
+    takes_folders = "frames" in kinds or "listed frames" in kinds
     found = []
     for line in lines:
         written, path = Path(line.path), listing.parent / line.path
         below = not written.is_absolute() and ".." not in written.parts and path == listing.parent / written
         name = written.as_posix() if below else path.name
-        if (frame_folders and path.is_dir()) or (may_be_missing and not path.exists()):
+        if (takes_folders and path.is_dir()) or (may_be_missing and not path.exists()):
             found.append(Source((path,), name, "video"))
         else:
             found.append(_file_source(path, name, kinds, where=f"{listing}, line {line.line}: "))
     if not found:
         passed = f" ({comments} lines are comments)" if comments else ""
         raise ValueError(f"list {listing} is empty: expected one path per line, relative to its folder{passed}")
+    if "part" not in kinds and any(line.seconds for line in lines):
+        raise ValueError(
+            f"{listing} gives start and end times, but this task reads only whole videos; trim the videos, or delete "
+            "these columns"
+        )
     sources = _told_apart(found)
     for position, line in enumerate(lines):
         sources[position] = replace(sources[position], split=line.split, listed_path=line.listed_path)
@@ -364,7 +368,7 @@ def _without_collisions(items: Iterable[Source]) -> tuple[Source, ...]:
     return tuple(kept.values())
 
 
-def _usual_suffixes(kinds: Sequence[Kind]) -> str:
+def _usual_suffixes(kinds: Collection[Accepted]) -> str:
     usual = [
         *(finding.IMAGE_SUFFIXES[:SHOWN_SUFFIXES] if "image" in kinds else ()),
         *(finding.VIDEO_SUFFIXES[:SHOWN_SUFFIXES] if "video" in kinds else ()),
@@ -372,5 +376,5 @@ def _usual_suffixes(kinds: Sequence[Kind]) -> str:
     return f"{' '.join(usual)}, ..."
 
 
-def _wanted(kinds: Sequence[Kind]) -> str:
-    return " or ".join(f"{kind}s" for kind in kinds)
+def _wanted(kinds: Collection[Accepted]) -> str:
+    return " or ".join(f"{kind}s" for kind in FILES if kind in kinds)

@@ -16,6 +16,7 @@ from extraction import make_video
 from PIL import Image
 from safetensors.numpy import load_file, save_file
 from tiny_networks import make_minimal_net
+from video_clips import write_clip
 
 import midway_hub as mh
 from midway_hub.inference import read_metadata
@@ -147,9 +148,9 @@ def test_download_of_a_stored_video_is_a_copy(tmp_path, monkeypatch):
     assert mh.FeatureDataset("out").sources == ("a.mp4", "b.mp4", "c.mp4")
 
 
-def test_finished_folder_is_not_searched(extract, monkeypatch):
+def test_finished_outputs_are_not_opened(extract, monkeypatch):
     extract("videos", "out")
-    monkeypatch.setattr("midway_hub.jobs.feature_folders.array_files", None)
+    monkeypatch.setattr("midway_hub.jobs.feature_folders.read_metadata", None)
     assert len(extract("videos", "out").skipped) == 3
 
 
@@ -277,3 +278,48 @@ def test_fixed_size_crops_the_centre(command):
 def test_invalid_fixed_size_is_refused(size):
     assert run_cli("features", "videos", "-m", "midway_pico", "--size", size).exit_code != 0
     assert not Path("features").exists()
+
+
+def test_outputs_of_other_inputs_are_counted(extract, caplog):
+    extract("videos/train", "out")
+    extract("videos/train", "out")
+    assert not caplog.messages
+
+    Path("videos/train/b.mp4").rename("videos/test/b.mp4")
+    assert not extract("videos/train", "out").done
+    (warning,) = caplog.messages
+    assert f"1, such as {Path('out/b.mp4.safetensors')}" in warning
+    assert Path("out/b.mp4.safetensors").exists()
+
+
+def test_outputs_of_corrected_parts_are_counted(extract, caplog):
+    extract(write_parts(["videos/test/c.mp4,0,0.05", "videos/test/c.mp4,0.05,1"]), "out")
+    extract(write_parts(["videos/test/c.mp4,0,0.08"]), "out")
+    assert "2, such as" in caplog.text
+    assert "c.mp4@0.0-0.05" in caplog.text
+
+
+@pytest.mark.parametrize("motion", [False, True])
+def test_added_videos_must_agree_on_motion(extract, motion):
+    extract("videos/train", "out", motion=motion)
+    with pytest.raises(OutputExistsError, match=f"{'with' if motion else 'without'} --motion"):
+        extract("videos/test", "out", motion=not motion)
+    assert not Path("out/c.mp4.safetensors").exists()
+
+
+@pytest.mark.parametrize("motion", [False, True])
+@pytest.mark.parametrize(
+    ("slots", "sample_fps", "is_short"),
+    [
+        (range(0, 12, 2), 25, True),
+        ([0, 1, 2, 3, 20, 21], 10, True),
+        (range(12), 30, False),
+        (range(12), 29, False),
+        (range(12), 7, False),
+    ],
+)
+def test_rate_that_is_not_reached(extract, caplog, slots, sample_fps, is_short, motion):
+    for name in ("a.mp4", "b.mp4"):
+        write_clip(Path(name), len(slots), times=[*slots])
+    extract(["a.mp4", "b.mp4"], "out", sample_fps=sample_fps, motion=motion)
+    assert caplog.text.count(f"a.mp4 has fewer than {sample_fps} ") == caplog.text.count("has fewer than") == is_short

@@ -6,7 +6,7 @@ import pytest
 from PIL import Image
 
 from midway_hub.media.checksums import save_label_map
-from midway_hub.media.sources import CLIPS, find_clips
+from midway_hub.media.sources import CLIPS, MOTION, find_clips
 
 
 def make(folder: Path, *names: str) -> Path:
@@ -107,7 +107,7 @@ def test_a_list_that_names_a_folder_or_is_no_text_is_refused(tmp_path):
 
 def test_two_images_are_one_pair_for_motion(tmp_path):
     make(tmp_path, "a.png", "b.png")
-    (pair,) = find_clips([tmp_path / "b.png", tmp_path / "a.png"], CLIPS).items
+    (pair,) = find_clips([tmp_path / "b.png", tmp_path / "a.png"], MOTION).items
     assert pair.kind == "pair"
     assert pair.name == "b.png--a.png"
     assert [path.name for path in pair.paths] == ["b.png", "a.png"]
@@ -124,7 +124,7 @@ def test_motion_takes_the_videos_of_a_folder_and_ignores_its_images(tmp_path):
 def test_images_that_are_not_a_pair_are_refused_for_motion(tmp_path, inputs):
     make(tmp_path, *inputs)
     with pytest.raises(ValueError, match="motion needs exactly two images"):
-        find_clips([tmp_path / name for name in inputs], CLIPS)
+        find_clips([tmp_path / name for name in inputs], MOTION)
 
 
 # -- order and lists -----------------------------------------------------------------------------------------------

@@ -21,8 +21,7 @@ from midway_hub.media.finding import kind_of
 from midway_hub.media.inputs import STACK_AXES
 from midway_hub.media.list_parsing import ListedClip, is_missing_value, parse_data_frame
 from midway_hub.media.natural_order import natural_path_key
-from midway_hub.media.series import select_frames
-from midway_hub.media.sources import find_in_folder, missing_file
+from midway_hub.media.sources import CLIPS, find_in_folder, missing_file
 from midway_hub.media.video import FrameReader
 from midway_hub.media.video.timing import is_open_reader
 
@@ -140,7 +139,7 @@ def _read_path(source: str | os.PathLike[str], skip_missing: bool) -> ClipCollec
 
 def _clips_below(folder: Path) -> list[Path]:
     """Return the videos and the folders of frames in a folder, at any depth."""
-    sources, others = find_in_folder(folder, ("video",), list_frames=select_frames)
+    sources, others = find_in_folder(folder, CLIPS)
     _warn_of_skipped(folder, [path.relative_to(folder) for path in others if kind_of(path) != "image"])
     return [source.paths[0] for source in sources]
 

@@ -43,8 +43,9 @@ def open_video(
 ) -> FrameReader:
     """Open a clip for frame-exact reading: a video, a folder of frames, a multi-page TIFF, an animation or an image.
 
-    A folder's images are sorted by the numbers in their names. Folders and TIFFs are treated as 24 frames per second
-    and, like animated PNG and WebP, are always read with Pillow.
+    A folder's images are sorted by the numbers in their names, and a warning names those that are not frames, such as
+    a preview. Folders and TIFFs are treated as 24 frames per second and, like animated PNG and WebP, are always read
+    with Pillow.
 
     `"auto"` selects PyAV, which was frame-accurate on every file tested and reports corrupt frames. decord and
     torchcodec conceal corruption, so they are used only on request, and never for files that they are known to misread.

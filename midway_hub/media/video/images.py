@@ -1,23 +1,28 @@
 """Images as the frames of a clip: a single image, a folder of frames, the pages of a TIFF, or an animation."""
 
+import logging
 from abc import abstractmethod
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from fractions import Fraction
+from functools import cache
 from pathlib import Path
 
 import numpy as np
 from PIL import Image, ImageSequence
 
+from midway_hub._utils.messages import some_of
 from midway_hub.media.finding import ANIMATION_FORMATS, files_in
 from midway_hub.media.picture_files import check_pixel_count, opened_picture, upright_pixels, upright_size
-from midway_hub.media.series import one_series
+from midway_hub.media.series import select_frames
 from midway_hub.media.tiff import frame_pages, hyperstack_axes
 from midway_hub.media.video.reader import IMAGES, STILL, FrameReader, FrameValueError, VideoIndex
 
 FOLDER_FPS = 24.0  # frames per second of a folder of frames or a TIFF stack, as in DAVIS
 STILL_FPS = 25.0  # of a single image, as in FFmpeg
 DEFAULT_DURATION = 100  # milliseconds for which browsers show a frame of an animation that has no duration
+
+logger = logging.getLogger("midway_hub")
 
 
 class ImageReader(FrameReader):
@@ -192,15 +197,24 @@ def open_files(path: Path, files: Sequence[Path]) -> ImageFilesReader:
 
 
 def numbered_pictures(folder: Path) -> list[Path]:
-    """Return the images in a folder in the order of the numbers in their names.
+    """Return the frames in a folder in order. A warning names its other images, such as a preview or optical flow.
 
     Raises:
         ValueError: There are no images, or they are not the frames of one video.
     """
-    names = [path.name for path in files_in(folder)]
-    if not names:
+    images = files_in(folder)
+    if not images:
         raise FrameValueError(f"folder {folder} contains no images; expected frames such as 00000.jpg, 00001.jpg")
     try:
-        return [folder / name for name in one_series(names).names]
+        frames = select_frames(folder)
     except ValueError as error:
         raise FrameValueError(f"the images in folder {folder} are not the frames of one video: {error}") from None
+    if others := sorted(path.name for path in set(images) - set(frames)):
+        _warn_of_other_images(folder.absolute(), some_of(others))
+    return frames
+
+
+@cache
+def _warn_of_other_images(folder: Path, names: str) -> None:
+    """Warn only once, although a folder is opened again whenever a result is drawn."""
+    logger.warning("%s: skipped the images that are not its frames: %s", folder, names)

@@ -9,6 +9,7 @@ import pytest
 from midway_hub.inference.actions.collection import read_collection
 from midway_hub.inference.actions.examples import read_examples
 from midway_hub.media.sources import CLIPS, find_clips
+from midway_hub.media.video.images import numbered_pictures
 
 VIDEOS = ["data/wave/2.mp4", "data/jump/1.mp4", "data/wave/2.mp4"]
 LABELS = ["wave", "jump", "wave"]
@@ -77,8 +78,9 @@ def test_what_is_left_out_is_named(caplog):
     assert all(name in caplog.text for name in ("wave", "notes.xyz", "still", "left_*.png"))
     assert paths(read_collection("data/ex*")) == ["data/extra"]
 
-    # The commands that take a folder of frames only as a whole name it
-    assert len(find_clips("data", CLIPS).items) == 2
+    # The commands find the same clips, and name the other images when they open one
+    assert [source.paths[0].as_posix() for source in find_clips("data", CLIPS).items] == paths(read_collection("data"))
+    assert len(numbered_pictures(Path("data/extra"))) == 3
     assert "preview.png" in caplog.text
 
 

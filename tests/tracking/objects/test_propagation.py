@@ -632,7 +632,6 @@ def test_frames_in_a_folder_are_in_the_order_of_their_numbers(tmp_path, form):
         ),
         (["cam0_{}.png", "cam1_{}.png"], "frames of 2 videos"),
         (["{}.png", "{}.jpg"], "0.jpg and 0.png"),
-        (["{}.png", "mask.png"], r"1 of 5 file names .*\(mask.png\)"),
     ],
 )
 def test_a_folder_of_other_than_the_frames_of_one_video_is_refused(tmp_path, forms, message):
@@ -644,6 +643,16 @@ def test_a_folder_of_other_than_the_frames_of_one_video_is_refused(tmp_path, for
         VideoClip.open(tmp_path),
     ):
         pass
+
+
+def test_mask_beside_the_frames_is_named_once(tmp_path, caplog):
+    for name in ("0", "1", "2", "3", "mask"):
+        Image.new("RGB", (6, 4)).save(tmp_path / f"{name}.png")
+    with VideoClip.open(tmp_path) as clip:
+        assert clip.names() == ["0", "1", "2", "3"]
+    assert len([*clip]) == 4
+    (warning,) = caplog.messages
+    assert "mask.png" in warning
 
 
 @pytest.mark.whole
