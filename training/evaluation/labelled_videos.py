@@ -1,5 +1,6 @@
 """Video datasets with labelled frames, in their published layouts: DAVIS, VIP, JHMDB, SegTrack v2 and FBMS-59."""
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -9,10 +10,13 @@ import numpy as np
 
 from midway_hub._utils.files.atomic import refuse_irregular
 from midway_hub._utils.files.listing import folders
+from midway_hub._utils.messages import some_of
 from midway_hub.media.finding import files_in
 from midway_hub.media.labels import mask_values
 from midway_hub.media.picture_files import opened_picture
 from midway_hub.media.text import read_lines
+from midway_hub.segmentation.labels.mask_files import MIN_PIXELS, WHITE, Histogram, Mask, histogram_of
+from midway_hub.segmentation.labels.prompts import MAX_SMALL_ID, MIN_VISIBLE_GREY
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.segmentation.datasets import read_image, read_label_map, read_mask
 from midway_hub.training.data.sources.videos import hash_files
@@ -47,6 +51,7 @@ VIP_CLASSES = (
     "left-shoe",
 )
 JHMDB_JOINTS = 15
+MIN_LIGHT_GREY = 128  # from which a mask of one object counts a pixel as the object's
 IMAGE_EXTENSIONS = (".jpg", ".jpeg", ".png", ".bmp")
 FBMS_LABEL_EXTENSIONS = (".ppm", ".pgm", ".png")
 """In order of preference: the greyscale label files of FBMS-59 lose objects that the colour files show."""
@@ -160,6 +165,7 @@ def folder_sequences(root: Path, *, binary_only: bool = False) -> SequenceSet:
 
     Raises:
         FileNotFoundError: There are no such videos.
+        ValueError: A video's greyscale masks could be of either kind.
     """
     frame_dirs = _list_video_folders(root / "JPEGImages/480p", "DAVIS")
     videos = [(folder.name, folder, root / "Annotations/480p" / folder.name) for folder in frame_dirs]
@@ -176,17 +182,49 @@ def _has_object_ids(masks: Iterable[Path]) -> bool:
 
     Indexed masks do. Other masks do if they have an id above 1, more pixels with ids than with 255 (unlabelled), and
     none of the light greys of a soft edge.
+
+    Raises:
+        ValueError: The masks have regions that may be objects, and that this reading would lose or merge.
     """
-    counts = np.zeros(256, dtype=np.int64)  # of the pixels with each value
+    counts = np.zeros(WHITE + 1, dtype=np.int64)  # of the pixels with each value
+    largest = Histogram(pixels=Counter(), interior=Counter(), transitions=Counter())  # the counts of any one mask
     for path in filter(Path.is_file, masks):  # `SequenceSet.missing` reports the others
         with opened_picture(path, "mask") as (image, name):
             if image.mode == "P":
                 return True
-            values = mask_values(image, name).clip(0, 255).astype(np.uint8)
-        counts += np.bincount(values.ravel(), minlength=256)
+            histogram = histogram_of(Mask(mask_values(image, name).clip(0, WHITE)))
+        counts[[*histogram.pixels]] += [*histogram.pixels.values()]
+        largest = replace(
+            largest, pixels=largest.pixels | histogram.pixels, interior=largest.interior | histogram.interior
+        )
 
-    ids, light_greys, white = counts[1:128], counts[128:255], counts[255]
-    return bool(ids[1:].any() and ids.sum() > white and not light_greys.any())
+    ids, light_greys = counts[1:MIN_LIGHT_GREY], counts[MIN_LIGHT_GREY:WHITE]
+    are_ids = bool(ids[1:].any() and ids.sum() > counts[WHITE] and not light_greys.any())
+    if regions := _ambiguous_regions(largest, are_ids=are_ids):
+        raise ValueError(
+            f"cannot tell the objects in the masks of {path.parent}: they have regions with the values "
+            f"{some_of([*map(str, regions)])}. Save them as indexed PNGs of object ids, in which {WHITE} is "
+            f"unlabelled, or as one object with only the values 0 and {WHITE}"
+        )
+    return are_ids
+
+
+def _ambiguous_regions(histogram: Histogram, *, are_ids: bool) -> list[int]:
+    """Return the values of the regions in greyscale masks, if the chosen reading may lose or merge an object."""
+    brightest_grey = max(histogram.pixels.keys() - {WHITE}, default=0)
+    if brightest_grey < MIN_VISIBLE_GREY:  # too dark for soft edges, so thin regions count too
+        regions = sorted(value for value, count in histogram.pixels.items() if value and count >= MIN_PIXELS)
+    else:
+        regions = [value for value in histogram.painted(coloured=False) if value]
+        if histogram.is_soft():  # a wide blur has flat bands
+            regions = [value for value in regions if not histogram.is_narrow(value)]
+
+    if are_ids:  # beside large values, white may be an object too
+        is_ambiguous = brightest_grey > MAX_SMALL_ID and histogram.is_solid(WHITE)
+    else:  # the threshold merges all light regions, and drops the dark ones unless the masks have only 0 and 1
+        drops_dark = max(histogram.pixels, default=0) > 1
+        is_ambiguous = len(regions) > 1 or (drops_dark and any(value < MIN_LIGHT_GREY for value in regions))
+    return regions if is_ambiguous else []
 
 
 def vip_sequences(root: Path) -> SequenceSet:

@@ -1,9 +1,10 @@
+import io
 import json
 
 import numpy as np
 import pytest
 from commands import run_training
-from PIL import Image
+from PIL import Image, ImageDraw, ImageFilter
 
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.evaluation.labelled_videos import folder_sequences
@@ -66,6 +67,76 @@ def test_greyscale_masks_are_judged_together(root, first, later, expected):
     for number, values in enumerate([first, later, later, later]):
         Image.fromarray(np.array([values], np.uint8)).save(root / f"Annotations/480p/binary/{number:05}.png")
     assert folder_sequences(root).sequences[0].label_map(1).tolist() == [expected]
+
+
+def save_masks(root, mask):
+    for file in (root / "Annotations/480p/binary").iterdir():
+        mask.save(file)
+
+
+def rectangles(values, white_rows=0, width=16):
+    mask = np.zeros((64, 64), np.uint8)
+    for number, value in enumerate(values):
+        mask[8:40, 20 * number : 20 * number + width] = value
+    mask[64 - white_rows :] = 255
+    return Image.fromarray(mask)
+
+
+@pytest.mark.parametrize(
+    ("values", "options"),
+    [
+        ([1, 2], {"white_rows": 20}),
+        ([1, 2], {"white_rows": 20, "width": 1}),
+        ([1], {"white_rows": 2}),
+        ([100, 200], {}),
+        ([128, 255], {}),
+        ([100], {"white_rows": 4}),
+        ([85, 170, 255], {}),
+    ],
+    ids=str,
+)
+def test_ambiguous_greyscale_masks_are_refused(root, values, options):
+    save_masks(root, rectangles(values, **options))
+    with pytest.raises(ValueError, match=rf"binary.* {values[0]}, "):
+        folder_sequences(root)
+
+
+@pytest.mark.parametrize(("values", "white_rows"), [([1, 2], 2), ([50, 100], 0), ([100], 0)], ids=str)
+def test_clear_greyscale_ids_are_kept(root, values, white_rows):
+    save_masks(root, mask := rectangles(values, white_rows))
+    np.testing.assert_array_equal(folder_sequences(root).sequences[0].label_map(1), mask)
+
+
+def jpeg(image, quality):
+    image.save(file := io.BytesIO(), "JPEG", quality=quality)
+    return Image.open(file)
+
+
+SOFTENED = {
+    "halved": lambda mask: mask.reduce(2),
+    "lanczos": lambda mask: mask.resize((150, 150), Image.Resampling.LANCZOS),
+    "enlarged": lambda mask: mask.reduce(8).resize(mask.size, Image.Resampling.BILINEAR),
+    "blurred": lambda mask: mask.filter(ImageFilter.GaussianBlur(2)),
+    "widely blurred": lambda mask: mask.filter(ImageFilter.GaussianBlur(25)),
+    "tiny": lambda mask: mask.resize((3, 3), 0).resize((48, 48), Image.Resampling.BILINEAR),
+    "dimmed": lambda mask: mask.filter(ImageFilter.GaussianBlur(2)).point(lambda value: value * 0.8),
+    "jpeg": lambda mask: jpeg(mask, 75),
+    "fine jpeg": lambda mask: jpeg(mask, 98),
+}
+
+
+@pytest.mark.parametrize("soften", SOFTENED.values(), ids=SOFTENED)
+def test_soft_edges_stay_one_object(root, soften):
+    mask = Image.new("L", (400, 400))
+    ImageDraw.Draw(mask).ellipse((100, 120, 310, 290), fill=255)
+    save_masks(root, mask := soften(mask))
+    np.testing.assert_array_equal(folder_sequences(root).sequences[0].label_map(1), np.array(mask) > 127)
+
+
+def test_two_greys_with_soft_edges_are_refused(root):
+    save_masks(root, rectangles([100, 200]).resize((256, 256), 0).filter(ImageFilter.GaussianBlur(2)))
+    with pytest.raises(ValueError, match="100, 200"):
+        folder_sequences(root)
 
 
 @pytest.mark.parametrize("ids", [np.uint16([[0, 1, 2]]), np.uint8([[[0] * 3, [1] * 3, [2] * 3]])], ids=["16", "RGB"])
