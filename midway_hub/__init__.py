@@ -18,12 +18,12 @@ from midway_hub.models.auto import auto_classes as _auto_classes
 if TYPE_CHECKING:
     from midway_hub.checkpoints.encoders import load_encoder
     from midway_hub.checkpoints.optimizer_states import migrate_optimizer_state
+    from midway_hub.dataset.feature_dataset import FeatureDataset
     from midway_hub.inference.actions.functions import classify, embed_clip
     from midway_hub.inference.actions.result import ClassificationResult
     from midway_hub.inference.core.array_result import ArrayResult
     from midway_hub.inference.correspondence.function import perturb
     from midway_hub.inference.correspondence.result import CorrespondenceResult
-    from midway_hub.inference.features.dataset import FeatureDataset
     from midway_hub.inference.features.function import embed, features, motion
     from midway_hub.inference.features.result import FeatureResult
     from midway_hub.inference.features.stream import MotionStream
@@ -55,12 +55,12 @@ if TYPE_CHECKING:
 _NAMES = {
     "checkpoints.encoders": "load_encoder",
     "checkpoints.optimizer_states": "migrate_optimizer_state",
+    "dataset.feature_dataset": "FeatureDataset",
     "inference.actions.functions": "classify embed_clip",
     "inference.actions.result": "ClassificationResult",
     "inference.core.array_result": "ArrayResult",
     "inference.correspondence.function": "perturb",
     "inference.correspondence.result": "CorrespondenceResult",
-    "inference.features.dataset": "FeatureDataset",
     "inference.features.function": "embed features motion",
     "inference.features.result": "FeatureResult",
     "inference.features.stream": "MotionStream",

@@ -1,16 +1,16 @@
-"""`FeatureDataset` beside Hugging Face's `datasets`, and a large folder of features beside an earlier build.
+"""The speed of `FeatureDataset`: reading windows, opening a table, starting a worker, and the bytes that it reads.
 
-    python benchmarks/speed/feature_dataset.py VIDEOS --against 8cf6dfdd
+    python benchmarks/speed/feature_dataset.py VIDEOS
 
-The default model encodes the first 30 frames of each video in the folder VIDEOS. Those files are then copied, for a
-collection of 5,000 videos with vectors and latents, and one of 40 with patch maps; that takes 4 GB of temporary space.
-Figures are medians of CPU time on one thread, with the files in the page cache.
+The default model encodes the first 30 frames of each video in the folder VIDEOS. These files are then copied under
+other names, for collections of up to 100,000 videos, which takes 4 GB of temporary space. Times are medians of CPU time
+on one thread, with the files in the page cache. The bytes that are read with a cold cache are measured only on Linux.
 """
 
 import argparse
+import json
 import os
 import random
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -24,28 +24,62 @@ import psutil
 import torch
 from encode import medians
 from everything import processor
-from other_process import OtherProcess, serve
 
 import midway_hub as mh
 from midway_hub._utils import console
+from midway_hub._utils.files.arrays import safetensors_header
 from midway_hub.cli import app
+from midway_hub.inference.core.array_files import read_layout, read_rows
 
-ROOT = Path(__file__).resolve().parents[2]
 LENGTH = 8  # frames of a window
-COLLECTION = 5000  # videos
-ROUNDS = 11
+CLASSES = 100
+ROUNDS = 5
 CPU = torch.device("cpu")
+
+# In a process of its own, because a spawned worker imports whatever the main module does
+WORKER_START = """
+import os, statistics, sys
+import torch
+from torch.utils.data import DataLoader, TensorDataset
+import midway_hub as mh
+
+def seconds(data, collate):
+    before = sum(os.times()[2:4])
+    list(DataLoader(data, sampler=[0], num_workers=1, multiprocessing_context="spawn", collate_fn=collate))
+    return sum(os.times()[2:4]) - before
+
+ours = mh.FeatureDataset(sys.argv[1], 8, table=sys.argv[2])
+rounds = [(seconds(ours, ours.collate), seconds(TensorDataset(torch.zeros(8)), None)) for _ in range(5)]
+print(*map(statistics.median, zip(*rounds)))
+"""
 
 
 def features(*arguments: object) -> None:
     app(["features", *map(str, arguments), "--device", "cpu"], standalone_mode=False)
 
 
-def copy_files(source: Path, target: Path, count: int) -> Path:
-    for number, file in zip(range(count), cycle(sorted(source.rglob("*.safetensors"))), strict=False):
-        (target / str(number)).mkdir(parents=True)
-        shutil.copy(file, target / str(number))
+def make_collection(source: Path, target: Path, count: int, frames: int | None = None) -> Path:
+    """Copy the first frames of some files as the features of a table of `count` videos, which `table_of` names."""
+    originals = []
+    for file in sorted(source.rglob("*.safetensors")):
+        metadata, layout = read_layout(file)
+        arrays = read_rows(file, layout, dict.fromkeys(layout, slice(frames)))
+        described = {name: (layout[name].code, array.shape, array.nbytes) for name, array in arrays.items()}
+        originals.append((metadata, described, b"".join(array.tobytes() for array in arrays.values())))
+
+    rows = ["path,label,split"]
+    for number, (metadata, described, data) in zip(range(count), cycle(originals), strict=False):
+        label, name = f"class{number % CLASSES}", f"{number}.mp4"
+        paths = {"source_name": json.dumps([name]), "listed_path": f"{label}/{name}"}
+        (target / label).mkdir(parents=True, exist_ok=True)
+        (target / label / f"{name}.safetensors").write_bytes(safetensors_header(described, metadata | paths) + data)
+        rows.append(f"{label}/{name},{label},train")
+    table_of(target).write_text("\n".join(rows), encoding="utf-8")
     return target
+
+
+def table_of(folder: Path) -> Path:
+    return folder.with_suffix(".csv")
 
 
 def read_windows(read: Callable[[int], object], count: int, windows: int) -> None:
@@ -71,7 +105,7 @@ def windows_per_second(folder: Path, windows: int) -> list[float]:
     datasets.concatenate_datasets(tables).save_to_disk(folder.with_suffix(".arrow"))
     table = datasets.load_from_disk(folder.with_suffix(".arrow")).with_format("torch")
 
-    data = mh.FeatureDataset(folder, LENGTH)
+    data = mh.FeatureDataset(folder, LENGTH, table=table_of(folder))
     cases = {
         "ours": partial(read_windows, data.__getitem__, len(data), windows),
         "datasets": partial(read_windows, lambda row: table[row : row + LENGTH], len(table) - LENGTH, windows),
@@ -79,116 +113,86 @@ def windows_per_second(folder: Path, windows: int) -> list[float]:
     return [windows / seconds for seconds in medians(cases, ROUNDS, CPU, time.process_time).values()]
 
 
-def print_memory(folder: str) -> None:
-    """Print by how many resident bytes this process grows while it opens a folder and reads 10,000 windows."""
-    mh.FeatureDataset(Path(folder, "0"))[0]  # the memory of the imports differs between processes
-    before = psutil.Process().memory_info().rss
-    data = mh.FeatureDataset(folder, LENGTH)
-    read_windows(data.__getitem__, len(data), 10_000)
-    print(psutil.Process().memory_info().rss - before)
-
-
-def kilobytes_per_video(small: Path, large: Path) -> float:
-    before, after = (
-        int(subprocess.check_output([sys.executable, __file__, each, "--memory"])) for each in (small, large)
-    )
-    return (after - before) / (COLLECTION - COLLECTION // 10) / 1000
-
-
-def opening(work: Path) -> Callable[[], object]:
-    if hasattr(mh, "FeatureDataset"):
-        return partial(mh.FeatureDataset, work / "collection", LENGTH)
-    return partial(mh.load_features, work / "collection")
-
-
-def rerun(work: Path) -> Callable[[], object]:
-    """Extract a frame of each of many copies of a video with a tiny model, and return the same call."""
-    from midway_hub.jobs.features import extract_features
-
-    net = mh.MidwayNetwork.from_pretrained("midway_pico")
-    options = {"end": 1, "keep": ["cls"], "processor": net.image_processor.with_short_side(16)}
-    run = partial(extract_features, net, work / "inputs", tempfile.mkdtemp(dir=work), **options)
-    run()
-    return run
-
-
-def beside_earlier_build(work: Path, revision: str) -> list[list[float]]:
-    """Return the seconds of this build and of an earlier one, for `opening` and for `rerun`."""
-    from midway_hub.media.video.writer import write_video
-
-    (work / "earlier").mkdir()
-    archive = subprocess.check_output(["git", "archive", revision], cwd=ROOT)
-    subprocess.run(["tar", "-x", "-C", work / "earlier"], input=archive, check=True)
-    (work / "inputs").mkdir()
-    write_video(work / "clip.mp4", torch.zeros(2, 16, 16, 3, dtype=torch.uint8).numpy(), fps=10)
-    for number in range(COLLECTION):
-        shutil.copy(work / "clip.mp4", work / "inputs" / f"{number}.mp4")
-
-    command = [sys.executable, __file__, str(work), "--serve"]
-    builds = {str(folder): OtherProcess(command, PYTHONPATH=str(folder)) for folder in (ROOT, work / "earlier")}
-
-    def clock() -> float:
-        return sum(sum(psutil.Process(build.pid).cpu_times()[:2]) for build in builds.values())
-
-    seconds = []
-    try:
-        for case in ("opening", "rerun"):
-            if not all([build.prepare(case) for build in builds.values()]):  # noqa: C419  # both are prepared
-                raise SystemExit(f"{case} failed")
-            seconds.append([*medians(dict(builds), ROUNDS, CPU, clock).values()])
-    finally:
-        for build in builds.values():
-            build.close()
-    return seconds
-
-
-def precisions(video: Path, work: Path) -> list[float]:
-    """Return the seconds of the command in float16 and in float32."""
+def seconds_to_open(small: Path, large: Path) -> dict[str, float]:
     cases = {
-        dtype: partial(features, video, "--end", 60, "--dtype", dtype, "-o", work / "precision.npz")
-        for dtype in ("float16", "float32")
+        "folder": partial(mh.FeatureDataset, small),
+        "table": partial(mh.FeatureDataset, small, table=table_of(small), split="train"),
+        "large table": partial(mh.FeatureDataset, large, table=table_of(large), split="train"),
     }
-    return [*medians(cases, 3, CPU, time.process_time).values()]
+    return medians(cases, ROUNDS, CPU, time.process_time)
+
+
+def seconds_to_start_a_worker(folder: Path) -> list[float]:
+    """Return the CPU time of a spawned worker that reads one item, of this dataset and of a `TensorDataset`."""
+    return [
+        *map(float, subprocess.check_output([sys.executable, "-c", WORKER_START, folder, table_of(folder)]).split())
+    ]
+
+
+def cold_kibibytes(folder: Path) -> list[float]:
+    """Return the KiB that the disk delivers for a window of vectors and latents, and for plain reads of its rows."""
+    files = sorted(folder.rglob("*.safetensors"))
+    first = 10  # frame of the window
+    ours = plain = 0
+    os.sync()
+    for file in files:
+        data = mh.FeatureDataset(file, LENGTH, keys=["cls", "latents"])
+        item = data[first]
+        layout = read_layout(file)[1]
+        latents = min(
+            (name for name in layout if name.startswith("latents")), key=lambda name: int(name.split("_")[-1])
+        )
+        names = {"frame_indices": "frame_indices", "timestamps": "timestamps", "cls": "cls", "latents": latents}
+        ranges = [(item[key].nbytes, layout[name].offset + first * item[key][0].nbytes) for key, name in names.items()]
+        ours += bytes_from_disk(file, partial(data.__getitem__, first))
+        plain += bytes_from_disk(file, partial(read_ranges, file, ranges))
+    return [ours / len(files) / 1024, plain / len(files) / 1024]
+
+
+def read_ranges(file: Path, ranges: list[tuple[int, int]]) -> None:
+    with file.open("rb") as stream:
+        for size, offset in ranges:
+            os.pread(stream.fileno(), size, offset)
+
+
+def bytes_from_disk(file: Path, read: Callable[[], object]) -> int:
+    with file.open("rb") as stream:
+        os.posix_fadvise(stream.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    before = psutil.Process().io_counters().read_bytes
+    read()
+    return psutil.Process().io_counters().read_bytes - before
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("videos", type=Path)
-    parser.add_argument("--against", metavar="REV", default="8cf6dfdd", help="a build without FeatureDataset")
-    parser.add_argument("--serve", action="store_true", help=argparse.SUPPRESS)
-    parser.add_argument("--memory", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     os.environ["OMP_NUM_THREADS"] = "1"
     torch.set_num_threads(1)
-    if options.serve:
-        return serve({"opening": partial(opening, options.videos), "rerun": partial(rerun, options.videos)})
-    if options.memory:
-        return print_memory(options.videos)
 
     with tempfile.TemporaryDirectory() as folder:
         work = Path(folder)
         for name, keep in {"vectors": "cls", "maps": "cls,last"}.items():
             features(options.videos, "--end", 30, "--motion", "--keep", keep, "--size", "224x392", "-o", work / name)
-        tenth = copy_files(work / "vectors", work / "tenth", COLLECTION // 10)
-        collection = copy_files(work / "vectors", work / "collection", COLLECTION)
-        opened, repeated = beside_earlier_build(work, options.against)
+        vectors = make_collection(work / "vectors", work / "500", 500)
+        maps = make_collection(work / "maps", work / "40", 40)
+        opening = seconds_to_open(
+            *(make_collection(work / "vectors", work / str(count), count, frames=2) for count in (10_000, 100_000))
+        )
         figures = {
-            "windows/s of vectors and latents; datasets": windows_per_second(tenth, 2000),
-            "windows/s with patch maps; datasets": windows_per_second(
-                copy_files(work / "maps", work / "forty", 40), 200
-            ),
-            f"seconds to open {COLLECTION} videos; the earlier load_features": opened,
-            f"seconds of a rerun on {COLLECTION} finished files; the earlier build": repeated,
-            "seconds of features in float16; float32": precisions(min(options.videos.rglob("*.mp4")), work),
+            "windows/s of vectors and latents; datasets": windows_per_second(vectors, 2000),
+            "windows/s with patch maps; datasets": windows_per_second(maps, 200),
+            "seconds to open 10,000 videos with a table; without": [opening["table"], opening["folder"]],
+            "seconds to open 100,000 videos with a table; 10,000": [opening["large table"], opening["table"]],
+            "CPU seconds to start a worker; TensorDataset": seconds_to_start_a_worker(vectors),
         }
-        memory = kilobytes_per_video(tenth, collection)
+        if sys.platform == "linux":
+            figures["KiB read for a window with a cold cache; plain reads"] = cold_kibibytes(maps)
 
     rows = [
         [name, f"{ours:.4g}", f"{baseline:.4g}", f"{ours / baseline:.2f}"] for name, (ours, baseline) in figures.items()
     ]
     console.table(processor(), ["measure; baseline", "ours", "baseline", "ratio"], rows)
-    print(f"memory after 10,000 windows: {memory:.2f} KB more for each further video")
-    return None
 
 
 if __name__ == "__main__":

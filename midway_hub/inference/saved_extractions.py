@@ -8,8 +8,9 @@ from typing import Any
 import numpy as np
 
 from midway_hub._utils.files.json import load_json
-from midway_hub.inference.features.folders import LATENTS, latent_layout_of, levels_of
+from midway_hub.inference.features.folders import LATENTS, levels_of
 from midway_hub.inference.features.patch_table import as_grid
+from midway_hub.inference.features.tables import latent_layout_of
 from midway_hub.media.checksums import INPUT_CHECKSUM
 from midway_hub.media.finding import kind_of
 from midway_hub.models.provenance import REGISTERED, FeatureOrigin

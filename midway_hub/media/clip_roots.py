@@ -8,6 +8,7 @@ from pathlib import Path
 from midway_hub._utils.files.listing import is_hidden
 from midway_hub._utils.messages import some_of
 from midway_hub.media import finding
+from midway_hub.media.list_parsing import trimmed_name
 from midway_hub.media.path_lists import existing_path, listed_path
 
 USUAL_SUFFIXES = (".mp4", ".avi", ".webm", ".mkv", ".mov")  # tried for a name without an extension
@@ -56,9 +57,7 @@ def locate_youtube_clips(
         For each, its path, and whether the name says that it is trimmed to these times. One that was not found has
         the name of the official download.
     """
-    stems = [
-        (f"{name}_{int(seconds[0]):06d}_{int(seconds[1]):06d}" if seconds else name, name) for name, seconds in clips
-    ]
+    stems = [(trimmed_name(name, seconds) if seconds else name, name) for name, seconds in clips]
     wanted = {stem for pair in stems for stem in pair}
     folder = listing.parent.resolve()
     files = _find_stems(folder, wanted)

@@ -124,6 +124,11 @@ def parse_data_frame(frame: Any) -> ClipList:
     return _parse_table(table, range(len(rows)))
 
 
+def trimmed_name(youtube_id: str, seconds: tuple[float, float]) -> str:
+    """Return what the official download of Kinetics calls a clip, without the extension."""
+    return f"{youtube_id}_{int(seconds[0]):06d}_{int(seconds[1]):06d}"
+
+
 def is_missing_value(item: Any) -> bool:
     """Return whether an item is what an empty cell of a table becomes: None, NaN or pandas' NA."""
     return item is None or (not isinstance(item, str | os.PathLike | Iterable) and str(item) in ("nan", "<NA>"))

@@ -21,7 +21,7 @@ class StepRange:
 
     def add(self, name: str, steps: np.ndarray) -> None:
         """Include the steps of a video, in seconds. There must be at least one."""
-        short, long = _usual_range(steps)
+        short, long = usual_range(steps)
         self._shortest = min(self._shortest, (short, name))
         self._longest = max(self._longest, (long, name))
 
@@ -35,7 +35,7 @@ class StepRange:
 
 def constant_rate(intervals: np.ndarray) -> float | None:
     """Return a video's frame rate, given the seconds between its consecutive frames; None if it varies."""
-    short, long = _usual_range(intervals)
+    short, long = usual_range(intervals)
     if _differ(short, long):
         return None
     rate = 1 / float(intervals[intervals <= long + ROUNDING].mean())
@@ -52,7 +52,8 @@ def rate_advice(rates: Collection[float | None], sample_fps: float | None) -> st
     return "no --sample-fps (sample_fps=) divides all frame rates, but a low one gives similar spans"
 
 
-def _usual_range(steps: np.ndarray) -> tuple[float, float]:
+def usual_range(steps: np.ndarray) -> tuple[float, float]:
+    """Return the shortest and the longest of a video's steps, apart from outliers."""
     ordered = np.sort(steps)  # np.quantile would take longer than opening a file of features
     last = len(ordered) - 1
     return float(ordered[round(OUTLIER_SHARE * last)]), float(ordered[round((1 - OUTLIER_SHARE) * last)])

@@ -126,6 +126,18 @@ def seconds_in_name(path: Path, metadata: Mapping[str, str]) -> tuple[float, flo
     return float(match[2]), float(match[3])
 
 
+def source_of_linked_folder(source: str, path: Path, metadata: Mapping[str, str]) -> str:
+    """Return the source of a file of arrays, given the recorded one, which another file shares.
+
+    Up to 0.8, a link to a folder of frames recorded the name of its target. Only the output was named after the link.
+    """
+    version = [int(number) for number in re.findall(r"\d+", metadata.get("package_version", "0.0"))[:2]]
+    if version > [0, 8] or metadata.get("reader") != "images":
+        return source
+    folder, slash, _ = source.rpartition("/")
+    return folder + slash + re.sub(r"@[\d.]+-[\d.]+$", "", path.stem)
+
+
 def predates_checksums(metadata: Mapping[str, str]) -> bool:
     """Return whether a file of arrays or a table with this metadata was written without checksums."""
     return "request" in metadata and "input_checksum" not in metadata

@@ -21,7 +21,7 @@ LAYERS = [  # a package imports only those on earlier lines; `tracking` also its
     "analysis segmentation tracking checkpoints",
     "inference",
     "jobs experimental export",
-    "app",
+    "app dataset",
     "cli",
 ]
 LEVELS = {name: level for level, names in enumerate(LAYERS) for name in names.split()}

@@ -1,31 +1,35 @@
 """Files of extracted features: arrays that grow on disk and are saved atomically, and reading them back."""
 
 import contextlib
+import io
 import json
 import math
+import os
 import shutil
 import zipfile
+import zlib
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import IO, Any, Literal, Self, get_args
+from typing import IO, Any, Literal, NamedTuple, Self, get_args
 
 import numpy as np
-from safetensors import safe_open
 
 from midway_hub._utils.files.arrays import safetensors_header, write_npy
-from midway_hub._utils.files.atomic import publish
+from midway_hub._utils.files.atomic import publish, refuse_irregular
 from midway_hub._utils.files.json import load_json
 from midway_hub._utils.files.scratch import scratch_folder
 from midway_hub.media.checksums import BLANK, CHECKSUM, INPUT_CHECKSUM, fill_checksum
-from midway_hub.media.sources import StrPath
 
 Format = Literal["safetensors", "npz", "parquet"]
 FORMATS: tuple[Format, ...] = get_args(Format)
 FileFormat = Format | Literal["npy"]  # a .npy file has one array and no metadata, so folders cannot use it
 
 _BLOCK = 1 << 22
+_SMALLEST_BUFFER = 2  # bytes; without a buffer, a read stops after 2 GiB
+MAX_HEADER_BYTES = 100_000_000  # the limit of the safetensors format
 ROW_GROUP_BYTES = 1 << 26  # about as much as readers of a parquet file take at a time
 _CODES = {"float16": "F16", "float32": "F32", "float64": "F64", "int64": "I64", "uint8": "U8"}
+_DTYPES = {code: np.dtype(name) for name, code in _CODES.items()}
 
 # -- writing -----------------------------------------------------------------------------------------------------------
 
@@ -171,7 +175,18 @@ def _storage(folder: Path) -> Iterator[None]:
 # -- reading -----------------------------------------------------------------------------------------------------------
 
 
-def read_metadata(path: StrPath) -> dict[str, str]:
+class StoredArray(NamedTuple):
+    """An array in a file. Only safetensors give its `code`, such as `F32`, and the `offset` of its first byte."""
+
+    shape: tuple[int, ...]
+    code: str = ""
+    offset: int = 0
+
+
+type Layout = Mapping[str, StoredArray]
+
+
+def read_metadata(path: str | os.PathLike[str]) -> dict[str, str]:
     """Read the metadata of a feature or motion file, checking cheaply that it is complete; no array is read.
 
     Args:
@@ -192,42 +207,26 @@ def read_metadata(path: StrPath) -> dict[str, str]:
             stored = parquet.read_schema(path.absolute()).metadata or {}
         except ArrowInvalid as error:
             raise ValueError(f"{path} is truncated, damaged, or not a Parquet file: {error}") from error
-        return {name.decode(): text.decode() for name, text in stored.items()}
+        return {name.decode(errors="replace"): text.decode(errors="replace") for name, text in stored.items()}
     if path.suffix != ".npz":
-        from midway_hub.hub.weight_files import read_header  # imports huggingface_hub, which flow does not need
-
-        return {name: text for name, text in read_header(path).metadata.items() if name != CHECKSUM}
-    try:
-        with zipfile.ZipFile(path) as archive, archive.open("metadata.npy") as entry:
-            return load_json(str(np.lib.format.read_array(entry, allow_pickle=False)))
-    except (zipfile.BadZipFile, KeyError, ValueError, EOFError) as error:
-        raise ValueError(f"{path} is truncated, damaged, or not a feature or motion file: {error}") from error
+        return _read_header(path)[0]
+    if metadata := _npz_metadata(path):
+        return metadata
+    raise ValueError(f"{path} is not a feature or motion file: it has no metadata")
 
 
-def read_layout(path: Path) -> tuple[dict[str, str], dict[str, tuple[int, ...]]]:
-    """Return a file's metadata and the shape of each array, without reading them. The errors are `read_metadata`'s."""
-    if path.suffix == ".safetensors":
-        from midway_hub.hub.weight_files import read_header
+def read_layout(path: Path) -> tuple[dict[str, str], Layout]:
+    """Return a file's metadata and its arrays by name, without reading them. Another program's file may give neither.
 
-        header = read_header(path)
-        return dict(header.metadata), dict(header.shapes)
-
-    metadata = read_metadata(path)
-    shapes = {}
+    Raises:
+        ValueError: The file is truncated or damaged.
+    """
+    if path.suffix == ".npz":
+        metadata = _npz_metadata(path)
+        return metadata, _npz_layout(path) if metadata else {}
     if path.suffix == ".parquet":
-        from pyarrow import parquet
-
-        with parquet.ParquetFile(path.absolute()) as table:
-            for column in table.schema_arrow:
-                row = load_json((column.metadata or {}).get(b"shape", b"[]"))
-                shapes[column.name] = (table.metadata.num_rows, *row)
-        return metadata, shapes
-    with zipfile.ZipFile(path) as archive:
-        for name in archive.namelist():
-            with archive.open(name) as entry:
-                np.lib.format.read_magic(entry)
-                shapes[name.removesuffix(".npy")] = np.lib.format.read_array_header_1_0(entry)[0]
-    return metadata, shapes
+        return read_metadata(path), _parquet_layout(path)
+    return _read_header(path)
 
 
 def read_arrays(path: Path, is_wanted: Callable[[str], bool]) -> dict[str, np.ndarray]:
@@ -235,31 +234,93 @@ def read_arrays(path: Path, is_wanted: Callable[[str], bool]) -> dict[str, np.nd
     if path.suffix == ".npz":
         with np.load(path, allow_pickle=False) as archive:
             return {name: archive[name] for name in archive.files if is_wanted(name)}
-    if path.suffix == ".parquet":
-        from pyarrow import parquet
+    layout = {name: array for name, array in read_layout(path)[1].items() if is_wanted(name)}
+    if path.suffix != ".parquet":
+        return read_rows(path, layout, dict.fromkeys(layout, slice(None)))
 
-        shapes = {name: shape for name, shape in read_layout(path)[1].items() if is_wanted(name)}
-        table = parquet.read_table(path, columns=[*shapes])
-        arrays = {}
-        for name, shape in shapes.items():
-            column = table[name].combine_chunks()
-            values = column.flatten() if len(shape) > 1 else column
-            arrays[name] = values.to_numpy(zero_copy_only=False).reshape(shape)
-        return arrays
-    with safe_open(path, framework="numpy") as file:
-        return {name: file.get_tensor(name) for name in file.keys() if is_wanted(name)}  # noqa: SIM118
+    from pyarrow import parquet
+
+    table = parquet.read_table(path, columns=[*layout])
+    arrays = {}
+    for name, array in layout.items():
+        column = table[name].combine_chunks()
+        values = column.flatten() if len(array.shape) > 1 else column
+        arrays[name] = values.to_numpy(zero_copy_only=False).reshape(array.shape)
+    return arrays
 
 
-def read_rows(path: Path, rows: Mapping[str, slice]) -> dict[str, np.ndarray]:
-    """Read some rows of some arrays, by name. Only safetensors can be sliced; other formats read these arrays whole."""
-    if path.suffix != ".safetensors":
+def read_rows(path: Path, layout: Layout, rows: Mapping[str, slice]) -> dict[str, np.ndarray]:
+    """Read consecutive rows of some arrays, by name. Formats other than safetensors read these arrays whole."""
+    if path.suffix in (".npz", ".parquet"):
         return {name: array[rows[name]].copy() for name, array in read_arrays(path, rows.__contains__).items()}
-    with safe_open(path, framework="numpy") as file:
-        arrays = {}
+
+    # The library would map the whole file, which a limit on virtual memory forbids, and read far ahead.
+    arrays = {}
+    with path.open("rb", buffering=_SMALLEST_BUFFER) as file:
         for name, selection in rows.items():
-            stored = file.get_slice(name)
-            if selection.start < selection.stop:
-                arrays[name] = stored[selection]
-            else:  # safetensors refuses an empty slice at the end of an array
-                arrays[name] = stored[:0] if stored.get_shape()[0] else file.get_tensor(name)
-        return arrays
+            (length, *row_shape), code, offset = layout[name]
+            start, stop, _ = selection.indices(length)
+            array = arrays[name] = np.empty((stop - start, *row_shape), _DTYPES[code])
+            file.seek(offset + start * math.prod(row_shape) * array.itemsize)
+            if file.readinto(array) < array.nbytes:  # type: ignore[arg-type]
+                raise ValueError(f"{path} was truncated while it was being read")
+    return arrays
+
+
+def _read_header(path: Path) -> tuple[dict[str, str], Layout]:
+    """Read the header of a safetensors file, and check that it matches the file's size."""
+    refuse_irregular(path)
+    with path.open("rb") as file:
+        size = os.fstat(file.fileno()).st_size
+        prefix = file.read(8)
+        if prefix == b"version ":
+            raise ValueError(f"{path} is a Git LFS pointer. Run `git lfs pull` to get the file.")
+        start = 8 + int.from_bytes(prefix, "little")
+        text = file.read(start - 8) if start <= min(size, MAX_HEADER_BYTES) else b""
+
+    try:
+        header = json.loads(text)
+        metadata = header.pop("__metadata__", None) or {}
+        metadata.pop(CHECKSUM, None)
+        layout = {
+            name: StoredArray(tuple(each["shape"]), each["dtype"], start + each["data_offsets"][0])
+            for name, each in header.items()
+        }
+        end = start + max((each["data_offsets"][1] for each in header.values()), default=0)
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
+        raise ValueError(f"{path} ({size} bytes) is truncated, damaged or not a safetensors file") from error
+    if end != size:
+        raise ValueError(f"{path} is truncated or damaged: it has {size} bytes, and its header describes {end}")
+    return metadata, layout
+
+
+def _npz_metadata(path: Path) -> dict[str, str]:
+    """Return the metadata of an .npz file; none if another program wrote it."""
+    try:
+        with zipfile.ZipFile(path) as archive:
+            stored = archive.read("metadata.npy") if "metadata.npy" in archive.namelist() else b""
+    except (zipfile.BadZipFile, zlib.error, EOFError) as error:
+        raise ValueError(f"{path} is truncated, damaged, or not an .npz file: {error}") from error
+    with contextlib.suppress(ValueError):
+        metadata = load_json(str(np.lib.format.read_array(io.BytesIO(stored), allow_pickle=False)))
+        if isinstance(metadata, dict) and all(isinstance(text, str) for text in metadata.values()):
+            return metadata
+    return {}
+
+
+def _npz_layout(path: Path) -> Layout:
+    layout = {}
+    with zipfile.ZipFile(path) as archive:
+        for name in archive.namelist():
+            with archive.open(name) as entry:
+                np.lib.format.read_magic(entry)
+                layout[name.removesuffix(".npy")] = StoredArray(np.lib.format.read_array_header_1_0(entry)[0])
+    return layout
+
+
+def _parquet_layout(path: Path) -> Layout:
+    from pyarrow import parquet
+
+    with parquet.ParquetFile(path.absolute()) as table:
+        rows = {column.name: load_json((column.metadata or {}).get(b"shape", b"[]")) for column in table.schema_arrow}
+        return {name: StoredArray((table.metadata.num_rows, *row)) for name, row in rows.items()}

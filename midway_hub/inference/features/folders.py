@@ -1,12 +1,13 @@
 """The index of a folder that the commands `features` and `motion` wrote: its files, and what they must share.
 
 `load_features`, `load_motion` and `FeatureDataset` find and check their files here, and the commands use the same rule
-before they add a file.
+before they add a file. This module imports no model code, since every worker of a `DataLoader` imports it.
 """
 
 import math
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -14,11 +15,9 @@ import numpy as np
 
 from midway_hub._utils.files.json import load_json
 from midway_hub._utils.files.listing import files_below
-from midway_hub.inference.core.array_files import FORMATS, read_layout
-from midway_hub.inference.core.array_result import LatentLayout
-from midway_hub.migrations.result_folders import seconds_in_name
-from midway_hub.models.config import WARP_PREDICTORS
-from midway_hub.models.provenance import DYNAMICS_FINGERPRINT, ENCODER_FINGERPRINT
+from midway_hub.inference.core.array_files import FORMATS, Layout, read_layout, read_rows
+from midway_hub.media.listed_paths import LISTED_PATH
+from midway_hub.migrations.result_folders import seconds_in_name, source_of_linked_folder
 
 LATENTS = "latents_level_"  # begins the name of each level's array
 PAIR_TIMES = "pair_timestamps"  # in a file that also has features, whose `timestamps` are those of single frames
@@ -29,36 +28,45 @@ SHARED_SETTINGS = ("kind", "network_sha256", "network", "dtype", "processor", "s
 """The metadata that all files of a folder must share, so that their rows can be compared."""
 _SETTINGS = (
     *SHARED_SETTINGS,
-    *("model", "request", "weights_sha256", ENCODER_FINGERPRINT, DYNAMICS_FINGERPRINT),
-    *("every", "gap", "motion", "layers", "output_format", "frame_size", "input_size"),
+    *("model", "request", "weights_sha256", "encoder_fingerprint", "dynamics_fingerprint"),
+    *("every", "sample_fps", "frame_rate", "start", "end"),
+    *("gap", "motion", "layers", "output_format", "frame_size", "input_size"),
 )
 
 
 @dataclass(frozen=True, slots=True)
 class ExtractedFile:
-    """A feature or motion file. Equal settings and shapes are one object, so that a large index stays small.
+    """A feature or motion file. Equal settings and layouts are one object, so that a large index stays small.
 
     Attributes:
         path: Where it is.
         source: The name of its image or video, below the input folder.
         part: The start and the end in seconds of the part of that video; None if it is the whole video.
+        listed_path: Its video's path in the list that it was extracted from; empty if it records none.
         settings: The metadata that says how it was computed.
-        shapes: Those of its arrays, by name.
+        layout: Its arrays, by name.
     """
 
     path: Path
     source: str
     part: tuple[float, float] | None
+    listed_path: str
     settings: Mapping[str, str]
-    shapes: Mapping[str, tuple[int, ...]]
+    layout: Layout
 
     def __len__(self) -> int:
         """Return the number of its frames, or for a file of `motion` that of its pairs."""
-        return self.shapes["timestamps"][0]
+        return self.layout["timestamps"].shape[0]
+
+    def read(self, rows: Mapping[str, slice]) -> dict[str, np.ndarray]:
+        """Read consecutive rows of some arrays, by name."""
+        return read_rows(self.path, self.layout, rows)
 
 
 def index_folder(place: Path, kind: str | None = None) -> list[ExtractedFile]:
     """Read the headers of the files in a folder, and check that their rows can be compared.
+
+    Files that other programs wrote, such as a table of labels, are left out.
 
     Args:
         place: The folder, or one of its files.
@@ -69,7 +77,8 @@ def index_folder(place: Path, kind: str | None = None) -> list[ExtractedFile]:
 
     Raises:
         FileNotFoundError: There is no such folder.
-        ValueError: It has no such files, a file is damaged or of another kind, or two differ in `SHARED_SETTINGS`.
+        ValueError: It has no such files, a file is damaged or of another kind, two differ in `SHARED_SETTINGS`,
+            or two have one source.
     """
     command = f"`midway-hub {kind or 'features'}`"
     if not place.exists():
@@ -84,10 +93,12 @@ def index_folder(place: Path, kind: str | None = None) -> list[ExtractedFile]:
 
     for path in array_files(place):
         try:
-            metadata, shapes = read_layout(path)
+            metadata, layout = read_layout(path)
         except ValueError as error:
             advice = f"Move it out of the folder. If {command} wrote it, run that command again"
             raise ValueError(f"{str(error).rstrip('.')}. {advice}") from error
+        if "request" not in metadata and metadata.get("kind") not in KINDS:
+            continue
         _check_kind(path, metadata, kind)
         if files and (differing := differing_settings(metadata, files[0].settings)):
             raise ValueError(
@@ -99,13 +110,16 @@ def index_folder(place: Path, kind: str | None = None) -> list[ExtractedFile]:
 
         source = "/".join([*path.parts[depth:-1], "--".join(load_json(metadata["source_name"]))])
         settings = {key: metadata[key] for key in _SETTINGS if key in metadata}
-        files.append(ExtractedFile(path, source, part_of(path, metadata), shared(settings), shared(shapes)))
+        listed_path = metadata.get(LISTED_PATH, "")
+        files.append(
+            ExtractedFile(path, source, part_of(path, metadata), listed_path, shared(settings), shared(layout))
+        )
 
     if not files:
         raise ValueError(
             f"{place} contains no {kind or 'features'}; expected files that {command} wrote as {', '.join(FORMATS)}"
         )
-    return sorted(files, key=_order)
+    return sorted(_with_distinct_sources(files), key=_order)
 
 
 def array_files(place: Path) -> list[Path]:
@@ -133,28 +147,12 @@ def levels_of(arrays: Mapping[str, Any]) -> list[int]:
 def grid_of(metadata: Mapping[str, str]) -> tuple[int, int]:
     """Return the patch grid (h, w) of a file's frames."""
     height, width = load_json(metadata["input_size"])
-    patch_size = _config_of(metadata).get("patch_size") or load_json(metadata["processor"])["multiple"]
+    patch_size = config_of(metadata).get("patch_size") or load_json(metadata["processor"])["multiple"]
     return height // patch_size, width // patch_size
 
 
-def latent_layout_of(metadata: Mapping[str, str], pairs: np.ndarray, level: int) -> LatentLayout:
-    """Return the layout of one level's latents in a file, given its `pairs` (P, 2)."""
-    processor = load_json(metadata["processor"])
-    config = _config_of(metadata)
-    patch_share = None
-    if config.get("predictor") in WARP_PREDICTORS:
-        patch_share = float(config["patch_size"] / np.min(processor["size"] or load_json(metadata["frame_size"])))
-    return LatentLayout(
-        level=level,
-        patch_share=patch_share,
-        stretch=metadata.get("stretch") == "true",
-        grid=grid_of(metadata),
-        ends=tuple(pairs[:, 1].tolist()),
-        is_cropped=processor["fit"] == "crop",
-    )
-
-
-def _config_of(metadata: Mapping[str, str]) -> Mapping[str, Any]:
+def config_of(metadata: Mapping[str, str]) -> Mapping[str, Any]:
+    """Return the configuration of the network that computed a file; empty if it records none."""
     return load_json(metadata.get("request", "{}")).get("identity", {}).get("network", {}).get("config", {})
 
 
@@ -165,6 +163,21 @@ def _check_kind(path: Path, metadata: Mapping[str, str], kind: str | None) -> No
             f"{path} contains {metadata.get('kind', 'other data')}, not {kind or ' or '.join(KINDS)}; move it "
             "elsewhere, or pass another folder"
         )
+
+
+def _with_distinct_sources(files: Sequence[ExtractedFile]) -> list[ExtractedFile]:
+    """Raise a ValueError if two files have one source and part, since labels could not tell them apart."""
+    counts = Counter((file.source, file.part) for file in files)
+    distinct: dict[tuple[str, tuple[float, float] | None], ExtractedFile] = {}
+    for file in files:
+        if counts[file.source, file.part] > 1:
+            file = replace(file, source=source_of_linked_folder(file.source, file.path, read_layout(file.path)[0]))
+        if (first := distinct.setdefault((file.source, file.part), file)) is not file:
+            raise ValueError(
+                f"{first.path} and {file.path} both record the source {file.source}, as after one was renamed or "
+                "copied; delete a copy, or move the features of another video into a subfolder"
+            )
+    return [*distinct.values()]
 
 
 def _order(file: ExtractedFile) -> tuple[Any, ...]:

@@ -6,7 +6,6 @@ from typing import Any, Self
 
 import numpy as np
 
-from midway_hub.inference.core.array_files import read_rows
 from midway_hub.inference.features.folders import ExtractedFile, grid_of
 from midway_hub.models.provenance import BlockFeatures, FeatureOrigin
 
@@ -38,12 +37,12 @@ class PatchTable:
         Raises:
             ValueError: It has no patch features of the last block.
         """
-        if "last" not in file.shapes:
+        if "last" not in file.layout:
             raise ValueError(f"{file.path} was written without 'last'; extract with keep=last (--keep last)")
         origin = FeatureOrigin.of_file(file.settings)
         layer_names = {block: f"layer_{block}" for block in origin.blocks[1:]}
         names = ["frame_indices", "timestamps", "last", "cls", *layer_names.values()]
-        arrays = read_rows(file.path, {name: rows for name in names if name in file.shapes})
+        arrays = file.read({name: rows for name in names if name in file.layout})
 
         layers = {block: arrays[name] for block, name in layer_names.items()}
         if file.settings["output_format"] == "tokens":

@@ -1,14 +1,15 @@
 """`load_features` and `load_motion`, which read a whole folder into memory as one table."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal, NoReturn, get_args, overload
 
 import numpy as np
 
-from midway_hub.inference.core.array_files import read_arrays, read_metadata
-from midway_hub.inference.core.array_result import ArrayResult, shared_layout
+from midway_hub._utils.files.json import load_json
+from midway_hub.inference.core.array_files import read_metadata
+from midway_hub.inference.core.array_result import ArrayResult, LatentLayout, shared_layout
 from midway_hub.inference.core.feature_table import PART_COLUMNS, FeatureTable
 from midway_hub.inference.features.folders import (
     LATENTS,
@@ -16,13 +17,15 @@ from midway_hub.inference.features.folders import (
     WHOLE_VIDEO,
     ExtractedFile,
     array_files,
+    config_of,
+    grid_of,
     index_folder,
-    latent_layout_of,
     levels_of,
 )
 from midway_hub.inference.features.patch_table import PatchTable
 from midway_hub.media.clip import FrameOrigin
 from midway_hub.media.sources import StrPath
+from midway_hub.models.config import WARP_PREDICTORS
 from midway_hub.models.provenance import REGISTERED
 
 Kind = Literal["cls", "mean"]
@@ -65,7 +68,7 @@ def load_features(folder: StrPath, *, kind: Kind | Literal["patches"] = "cls") -
 
     key = "cls" if kind == "cls" else "last"
     for file in files:
-        if key not in file.shapes:
+        if key not in file.layout:
             raise ValueError(f"{file.path} was written without {key!r}; extract with keep={key} (--keep {key})")
     counts = [len(file) for file in files]
     columns = _concatenate((_read_frames(file, key) for file in files), sum(counts))
@@ -92,7 +95,7 @@ def save_table(folder: Path, path: Path) -> None:
 
 def _read_frames(file: ExtractedFile, key: str) -> dict[str, np.ndarray]:
     """Read a file's frame numbers, its times, and one vector per frame: `cls`, or the mean of the patches of `last`."""
-    arrays = read_arrays(file.path, lambda name: name in ("frame_indices", "timestamps", key))
+    arrays = file.read(dict.fromkeys(("frame_indices", "timestamps", key), slice(None)))
     if key == "last":
         last = arrays[key]
         is_tokens = file.settings["output_format"] == "tokens"
@@ -163,12 +166,12 @@ def load_motion(folder: StrPath, *, level: int | None = None) -> MotionTable:
         ValueError: It contains no motion latents, or those of different networks or settings, or lacks the level.
     """
     files = index_folder(Path(folder), "motion")
-    levels = levels_of(files[0].shapes)
+    levels = levels_of(files[0].layout)
     if level is not None and level not in levels:
         raise ValueError(f"{files[0].path} has the levels {sorted(levels)}, got level={level!r}")
     levels = levels if level is None else [level]
 
-    counts = [file.shapes["pairs"][0] for file in files]
+    counts = [file.layout["pairs"].shape[0] for file in files]
     columns = _concatenate((_read_pairs(file, levels) for file in files), sum(counts))
     pairs, timestamps = columns["pairs"], columns["timestamps"]
 
@@ -189,11 +192,28 @@ def load_motion(folder: StrPath, *, level: int | None = None) -> MotionTable:
     return MotionTable(sources, pairs, timestamps, latents, _parts(files, counts))
 
 
+def latent_layout_of(metadata: Mapping[str, str], pairs: np.ndarray, level: int) -> LatentLayout:
+    """Return the layout of one level's latents in a file, given its `pairs` (P, 2)."""
+    processor = load_json(metadata["processor"])
+    config = config_of(metadata)
+    patch_share = None
+    if config.get("predictor") in WARP_PREDICTORS:
+        patch_share = float(config["patch_size"] / np.min(processor["size"] or load_json(metadata["frame_size"])))
+    return LatentLayout(
+        level=level,
+        patch_share=patch_share,
+        stretch=metadata.get("stretch") == "true",
+        grid=grid_of(metadata),
+        ends=tuple(pairs[:, 1].tolist()),
+        is_cropped=processor["fit"] == "crop",
+    )
+
+
 def _read_pairs(file: ExtractedFile, levels: Sequence[int]) -> dict[str, np.ndarray]:
     """Read the `pairs` of a file, their `timestamps`, and the latents of some levels."""
     times = "timestamps" if file.settings["kind"] == "motion" else PAIR_TIMES
     names = {"pairs", times, *(f"{LATENTS}{level}" for level in levels)}
-    arrays = read_arrays(file.path, names.__contains__)
+    arrays = file.read(dict.fromkeys(names, slice(None)))
     arrays["timestamps"] = arrays.pop(times)
     return arrays
 

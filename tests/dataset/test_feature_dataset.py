@@ -3,30 +3,31 @@
 import os
 import pickle
 import random
+import re
 import shutil
+import sys
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import psutil
 import pytest
 import torch
 from extraction import make_video
+from processes import run_python
+from safetensors.torch import load_file, save_file
 from tiny_networks import WARPING, make_minimal_net, make_tiny_net
 from torch.testing import assert_close
 from torch.utils.data import DataLoader, DistributedSampler, default_collate
 
 import midway_hub as mh
-from midway_hub.inference.core.array_files import read_arrays
+from midway_hub._utils.files.arrays import safetensors_header
+from midway_hub.inference.core.array_files import read_arrays, read_metadata
 from midway_hub.jobs.features import extract_features, extract_motion
 
 SMALL = {"processor": mh.MidwayImageProcessor(fit="resize", size=(32, 48))}
 LENGTHS = {"a.mp4": 12, "day/b.mp4": 7, "day/c.mp4": 1}  # frames, at 10 a second
 PARTS = {("a.mp4", (0.0, 0.5)), ("a.mp4", (0.3, 1.1)), ("day/b.mp4", (0.2, 0.6))}
-
-
-@pytest.fixture(scope="module")
-def net():
-    return make_minimal_net()
 
 
 @pytest.fixture(scope="module")
@@ -155,6 +156,11 @@ def test_sources_split_by_video(net, videos, tmp_path):
         ({"keys": ["layer_1"]}, r"a\.mp4\.safetensors.*--layers 1"),
         ({"sources": ["b.mp4"]}, "'b.mp4'"),
         ({"sources": []}, "none"),
+        ({"split": "train"}, "'train'.*table="),
+        ({"skip_missing": True}, "table="),
+        ({"classes": "labels"}, "'labels'"),
+        ({"classes": {"day"}}, "'day'"),
+        ({"classes": "folders"}, r"a\.mp4"),
     ],
 )
 def test_invalid_arguments_are_refused(folder, options, value):
@@ -166,7 +172,8 @@ def test_only_requested_keys_are_checked(net, videos, tmp_path):
     extract_features(net, videos / "a.mp4", tmp_path, motion=True, gap=2, **SMALL)
     with pytest.raises(ValueError, match=r"a\.mp4\.safetensors.*--gap 2"):
         mh.FeatureDataset(tmp_path)
-    extract_features(net, videos / "day/b.mp4", tmp_path, keep=["cls"], every=2, **SMALL)
+    extract_features(net, videos / "day/b.mp4", tmp_path / "plain", keep=["cls"], every=2, **SMALL)
+    (tmp_path / "plain/b.mp4.safetensors").rename(tmp_path / "b.mp4.safetensors")  # as earlier releases added it
     assert [item["cls"].shape for item in mh.FeatureDataset(tmp_path)] == [(12, 48), (4, 48)]
     with pytest.raises(ValueError, match=r"b\.mp4\.safetensors.*--keep last"):
         mh.FeatureDataset(tmp_path, keys=["last"])
@@ -212,6 +219,84 @@ def test_damaged_file_is_named(net, videos, tmp_path, format):
     for read in (lambda: data[0], lambda: mh.FeatureDataset(tmp_path)):
         with pytest.raises(ValueError, match=rf"a\.mp4\.{format}.*again"):
             read()
+
+
+def test_files_of_other_programs_are_ignored(folder, tmp_path):
+    shutil.copytree(folder, tmp_path, dirs_exist_ok=True)
+    pd.DataFrame({"source": ["a.mp4"], "label": ["wave"]}).to_parquet(tmp_path / "labels.parquet")
+    np.savez(tmp_path / "stats.npz", mean=np.zeros(3))
+    np.savez(tmp_path / "notes.npz", metadata=np.array({"seed": 1}))
+    save_file({"weight": torch.zeros(2, dtype=torch.bfloat16)}, tmp_path / "model.safetensors", {"kind": "probe"})
+    assert mh.FeatureDataset(tmp_path).sources == tuple(LENGTHS)
+    assert len(mh.load_features(tmp_path)) == sum(LENGTHS.values())
+    assert len(mh.load_motion(tmp_path)) == sum(LENGTHS.values()) - len(LENGTHS)
+
+
+@pytest.mark.parametrize("name", ["copy of a.mp4.safetensors", "a.mp4 (1).safetensors"])
+def test_two_files_of_one_source_are_refused(folder, tmp_path, name):
+    shutil.copytree(folder, tmp_path, dirs_exist_ok=True)
+    shutil.copy(tmp_path / "a.mp4.safetensors", tmp_path / name)
+    for read in (mh.FeatureDataset, mh.load_features, mh.load_motion):
+        with pytest.raises(ValueError, match=re.escape(name)) as error:
+            read(tmp_path)
+        assert str(tmp_path / "a.mp4.safetensors") in str(error.value)
+
+
+def test_linked_folders_of_earlier_releases_stay_apart(folder, tmp_path):
+    stored = folder / "a.mp4.safetensors"
+    earlier = {"package_version": "0.8.0", "reader": "images", "source_name": '["frames"]'}
+    for link in ("first", "second"):
+        save_file(load_file(stored), tmp_path / f"{link}.safetensors", read_metadata(stored) | earlier)
+    assert mh.FeatureDataset(tmp_path).sources == ("first", "second")
+
+
+@pytest.mark.parametrize(
+    ("extract", "options", "length"),
+    [(extract_features, {"motion": True}, None), (extract_features, {}, 2), (extract_motion, {}, None)],
+)
+def test_uneven_time_steps_are_named(net, videos, tmp_path, extract, options, length):
+    extract(net, videos / "a.mp4", tmp_path, **options, **SMALL)
+    extract(net, videos / "day/b.mp4", tmp_path, every=2, **options, **SMALL)
+    with pytest.warns(UserWarning, match=r"0\.1 seconds in a\.mp4 and 0\.2 in b\.mp4.*--sample-fps 10") as caught:
+        mh.FeatureDataset(tmp_path, length)
+    assert len(caught) == 1
+
+
+@pytest.mark.filterwarnings("error")
+def test_steps_that_all_files_share_give_no_warning(net, videos, tmp_path):
+    inputs = [videos / "a.mp4", videos / "day/b.mp4"]
+    extract_features(net, inputs, tmp_path, motion=True, sample_fps=7, **SMALL)
+    steps = mh.FeatureDataset(tmp_path)[0]["timestamps"].diff()
+    assert steps.max() > 1.5 * steps.min()
+
+
+@pytest.mark.whole
+def test_reading_imports_no_model_code(folder):
+    code = "import sys, midway_hub as mh; mh.FeatureDataset(sys.argv[1])[0]; print(*sys.modules)"
+    result = run_python("-c", code, str(folder), bare=True)
+    assert result.returncode == 0, result.stderr
+    models = {name for name in result.stdout.split() if name.startswith("midway_hub.models.")}
+    assert models == {"midway_hub.models.auto", "midway_hub.models.auto.auto_classes"}  # the import hook
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs sparse files and a limit on virtual memory")
+def test_window_of_a_huge_file_needs_little_memory(folder, tmp_path):
+    import resource
+
+    frames = 10**8
+    arrays = {"timestamps": ("F64", [frames], 8 * frames), "frame_indices": ("I64", [frames], 8 * frames)}
+    arrays |= {"cls": ("F32", [frames, 48], 4 * 48 * frames)}
+    header = safetensors_header(arrays, read_metadata(folder / "a.mp4.safetensors"))
+    (tmp_path / "a.mp4.safetensors").write_bytes(header)
+    os.truncate(tmp_path / "a.mp4.safetensors", len(header) + sum(size for *_, size in arrays.values()))
+
+    limits = resource.getrlimit(resource.RLIMIT_AS)
+    resource.setrlimit(resource.RLIMIT_AS, (psutil.Process().memory_info().vms + 2**32, limits[1]))
+    try:
+        item = mh.FeatureDataset(tmp_path, 1)[frames // 2]
+    finally:
+        resource.setrlimit(resource.RLIMIT_AS, limits)
+    assert item["cls"].shape == (1, 48)
 
 
 def make_net(kind):
@@ -277,6 +362,16 @@ def test_check_refuses_other_weights(videos, tmp_path, part, value):
         parameter.data += 1e-4
     with pytest.raises(ValueError, match=value):
         data.check(net)
+
+
+def test_check_needs_no_patch_features(net, videos, tmp_path):
+    extract_features(net, videos / "a.mp4", tmp_path, keep=["cls"], motion=True, **SMALL)
+    data = mh.FeatureDataset(tmp_path)
+    data.check(net)
+    other = make_minimal_net()
+    next(other.encoder("teacher").parameters()).data += 0.1
+    with pytest.raises(ValueError, match="features"):
+        data.check(other)
 
 
 def test_features_need_a_batch_of_patches(folder):

@@ -1,0 +1,97 @@
+"""A new video gets the inputs that the stored ones have."""
+
+import copy
+from pathlib import Path
+
+import pytest
+import torch
+from commands import run_cli
+from extraction import decode, make_video
+from PIL import Image
+from tiny_networks import make_minimal_net
+from torch.testing import assert_close
+
+import midway_hub as mh
+from midway_hub.jobs.features import extract_features
+
+SMALL = {"processor": mh.MidwayImageProcessor(fit="resize", size=(16, 32))}
+
+
+@pytest.fixture(scope="module")
+def inputs(net, tmp_path_factory):
+    root = tmp_path_factory.mktemp("inputs")
+    net.save_pretrained(root / "net")
+    (root / "frames").mkdir()
+    for number, frame in enumerate(decode(make_video(root / "a.mp4", 8))):
+        Image.fromarray(frame // 4 + 20).save(root / f"frames/{number}.png")
+    return root
+
+
+def assert_same_item(item, expected):
+    assert item.pop("source") == expected.pop("source")
+    assert_close(item, expected, atol=1e-5, rtol=0, equal_nan=True)
+
+
+@pytest.mark.parametrize(
+    ("command", "keys"),
+    [
+        ("features a.mp4 --motion --size 32x32 --sample-fps 5 --layers 0", None),
+        ("features a.mp4 --size 32 --every 3 --start 1 --end 7 --output-format tokens --network student", None),
+        ("features a.mp4 --motion --size 32 --every 2 --format npz", ["latents", "pair_timestamps"]),
+        ("features a.mp4 --motion --size 32 --gap 2 --dtype float16", ["cls"]),
+        ("features a.mp4 --motion --size 32 --end 1", None),
+        ("features frames --motion --size 32 --stretch --frame-rate 30 --sample-fps 15", None),
+        ("features frames --motion --size 32", None),
+        ("motion a.mp4 --size 32 --every 2 --gap 3 --format parquet", None),
+    ],
+)
+def test_extract_equals_the_stored_item(inputs, tmp_path, command, keys):
+    name, video, *options = command.split()
+    result = run_cli(name, inputs / video, *options, "--model", inputs / "net", "-o", tmp_path / "out")
+    assert result.exit_code == 0, result.output
+    data = mh.FeatureDataset(tmp_path / "out", keys=keys)
+    assert_same_item(data.extract(inputs / video), data[0])
+
+
+def test_frames_in_memory_take_their_rate(net, inputs, tmp_path):
+    extract_features(net, inputs / "a.mp4", tmp_path, motion=True, sample_fps=5, **SMALL)
+    frames = decode(inputs / "a.mp4")
+    windows = mh.FeatureDataset(tmp_path, 2)
+    expected = mh.FeatureDataset(tmp_path)[0] | {"source": ""}
+    assert_same_item(windows.extract(frames, net=net, frame_rate=10), expected)
+    with pytest.raises(ValueError, match="frame_rate"):
+        windows.extract(frames, net=net)
+
+
+def test_item_has_the_stored_precision(net, inputs, tmp_path):
+    extract_features(copy.deepcopy(net).half(), inputs / "a.mp4", tmp_path, **SMALL)
+    data = mh.FeatureDataset(tmp_path)
+    item = data.extract(inputs / "a.mp4", net=net)
+    assert item["cls"].dtype == torch.float16
+    assert_close(item["cls"], data[0]["cls"], atol=0.05, rtol=0)
+
+
+def test_other_weights_are_refused(net, inputs, tmp_path):
+    extract_features(net, inputs / "a.mp4", tmp_path, motion=True, **SMALL)
+    other = make_minimal_net()
+    for parameter in other.dynamics.parameters():
+        parameter.data += 0.01
+    with pytest.raises(ValueError, match="latents"):
+        mh.FeatureDataset(tmp_path).extract(inputs / "a.mp4", net=other)
+
+
+def test_mixed_settings_are_named(net, inputs, tmp_path):
+    extract_features(net, inputs / "a.mp4", tmp_path, **SMALL)
+    extract_features(net, inputs / "frames", tmp_path, every=2, **SMALL)
+    with pytest.raises(ValueError, match=r"a\.mp4.*--every 1.*frames.* 2"):
+        mh.FeatureDataset(tmp_path).extract(inputs / "a.mp4", net=net)
+    assert len(mh.FeatureDataset(tmp_path, sources=["frames"]).extract(inputs / "a.mp4", net=net)["cls"]) == 4
+
+
+def test_other_patch_grid_is_refused(net, inputs, tmp_path):
+    options = {"processor": net.image_processor.with_short_side(32), "output_format": "tokens"}
+    extract_features(net, inputs / "a.mp4", tmp_path / "out", **options)
+    tall = make_video(Path(tmp_path, "tall.mp4"), 2, (96, 64))
+    with pytest.raises(ValueError, match=r"tall\.mp4.*\(3, 2\).*\(2, 3\)"):
+        mh.FeatureDataset(tmp_path / "out").extract(tall, net=net)
+    assert mh.FeatureDataset(tmp_path / "out", keys=["cls"]).extract(tall, net=net)["cls"].shape == (2, 48)

@@ -1,0 +1,255 @@
+"""A table decides which videos are in a dataset, and gives their labels."""
+
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+from extraction import make_video
+from PIL import Image
+
+import midway_hub as mh
+from midway_hub.inference import read_metadata
+from midway_hub.jobs.features import extract_features
+
+SMALL = {"processor": mh.MidwayImageProcessor(fit="resize", size=(16, 16)), "keep": ["cls"]}
+KINETICS = "label,youtube_id,time_start,time_end,split\n"
+CLIPS = {"wave/a.mp4": 2, "wave/b.mp4": 3, "jump/c.mp4": 4, "jump/a.mp4": 5}  # frames, by which tests tell them apart
+
+
+@pytest.fixture(autouse=True)
+def root(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture(scope="module")
+def features(net, tmp_path_factory):
+    """The features of a folder of videos, which record no listed paths."""
+    folder = tmp_path_factory.mktemp("collection")
+    for seed, (name, length) in enumerate(CLIPS.items()):
+        write_clip(folder / "clips" / name, length, seed)
+    extract_features(net, folder / "clips", folder / "features", **SMALL)
+    return folder / "features"
+
+
+def write(name, text, encoding="utf-8"):
+    Path(name).parent.mkdir(parents=True, exist_ok=True)
+    Path(name).write_bytes(text.encode(encoding))
+    return name
+
+
+def write_clip(name, length, seed=0):
+    """Write a video, or a folder of frames if the name has no extension."""
+    if Path(name).suffix:
+        make_video(Path(name), length, (16, 16), seed)
+        return
+    Path(name).mkdir(parents=True)
+    for number in range(length):
+        Image.fromarray(np.full((16, 16, 3), 9 * seed + number, np.uint8)).save(f"{name}/img_{number + 1:05d}.png")
+
+
+def lengths(data):
+    return [len(item["cls"]) for item in data]
+
+
+def labelled(data):
+    return [(len(item["cls"]), data.classes[item["label"]]) for item in data]
+
+
+LAYOUTS = {
+    "ucf101": (
+        {"UCF-101/Biking/v_Biking_g01_c01.avi": 2, "UCF-101/Archery/v_Archery_g01_c01.avi": 3},
+        {
+            "lists/trainlist01.txt": "Biking/v_Biking_g01_c01.avi 2\r\nArchery/v_Archery_g01_c01.avi 1\r\n",
+            "lists/classInd.txt": "1 Archery\r\n2 Biking\r\n",
+        },
+        [(2, "Biking"), (3, "Archery")],
+    ),
+    "kinetics": (
+        {"train/zumba/--abc_000017_000027.mp4": 2, "train/xyz.mkv": 30},
+        {"lists/train.csv": f"{KINETICS}zumba,--abc,17,27,train\nair drumming,xyz,1,2,train\nyoga,xyz,2,2.5,train\n"},
+        [(2, "zumba"), (10, "air drumming"), (5, "yoga")],
+    ),
+    "hugging face": (
+        {"videos/0001.mp4": 2, "videos/0002.mp4": 3},
+        {"metadata.csv": 'file_name,text,label\nvideos/0002.mp4,"waves, twice",wave\nvideos/0001.mp4,sits,sit\n'},
+        [(3, "wave"), (2, "sit")],
+    ),
+    "mmaction2": (
+        {"rawframes/wave/clip 1": 2, "rawframes/jump/clip 1": 3},
+        {"train_rawframes.txt": "wave/clip 1 2 7\njump/clip 1 3 0\n"},
+        [(2, 7), (3, 0)],
+    ),
+    "jester": (
+        {"20bn-jester-v1/34870": 2, "20bn-jester-v1/7": 3},
+        {"jester-v1-train.csv": "34870;Drumming Fingers\n7;Swiping Left\n"},
+        [(2, "Drumming Fingers"), (3, "Swiping Left")],
+    ),
+}
+
+
+@pytest.mark.parametrize(("clips", "lists", "expected"), LAYOUTS.values(), ids=LAYOUTS)
+def test_public_layouts_keep_their_labels(net, clips, lists, expected):
+    for seed, (name, length) in enumerate(clips.items()):
+        write_clip(f"data/{name}", length, seed)
+    table, *_ = [write(f"data/{name}", text) for name, text in lists.items()]
+    assert not extract_features(net, table, "features", **SMALL).failed
+    assert labelled(mh.FeatureDataset("features", table=table)) == expected
+
+    shutil.rmtree("data")
+    shutil.move("features", "elsewhere/moved")
+    table, *_ = [write(f"tables/{Path(name).name}", text) for name, text in lists.items()]
+    assert labelled(mh.FeatureDataset("elsewhere/moved", table=table)) == expected
+
+
+def test_items_follow_the_rows(features):
+    rows = ["jump/c.mp4,jump,train,a", "", ",,,", "wave/b,wave,test,b", ",sit,train,c", 'wave/a.mp4,wave,Train,"d\ne"']
+    table = write("labels.csv", "\n".join(["path,label,split,note", *rows, "jump/c.mp4,,train,f"]))
+    frame = pd.read_csv(table)
+    for source in (table, frame, frame.set_axis(range(10, 16))):
+        data = mh.FeatureDataset(features, table=source, split="train")
+        assert data.sources == ("jump/c.mp4", "wave/a.mp4", "jump/c.mp4")
+        assert [frame.iloc[item["row"]]["note"] for item in data] == ["a", "d\ne", "f"]
+        assert data.classes == mh.FeatureDataset(features, table=source, split="test").classes == ["jump", "wave"]
+        assert data.labels == tuple(item["label"] for item in data) == (0, 1, -100)
+
+
+@pytest.mark.parametrize(
+    ("text", "encoding"),
+    [
+        (
+            "Label;File Name\r\nwave;wave\\b.mp4\r\n;\r\njump;C:\\Users\\me\\clips\\jump\\c.mp4\r\nTotal;2\r\n",
+            "utf-8-sig",
+        ),
+        ("path\tlabel\n./wave/b.mp4\twave \n../clips/jump/c.mp4\tjump\n", "utf-16"),
+        ('# my clips\n"wave/b.mp4" wave  # good\nc.mp4 jump\n', "cp1252"),
+        ("wave/b wave\njump/c jump\n", "utf-8"),
+    ],
+)
+def test_tables_as_people_save_them(features, text, encoding):
+    data = mh.FeatureDataset(features, table=write("labels.csv", text, encoding))
+    assert labelled(data) == [(3, "wave"), (4, "jump")]
+
+
+def test_accents_match_in_either_form(net):
+    write_clip("clips/cafe\u0301.mp4", 2)
+    extract_features(net, "clips", "features", **SMALL)
+    assert lengths(mh.FeatureDataset("features", table=write("list.txt", "caf\xe9.mp4\n"))) == [2]
+
+
+@pytest.mark.parametrize(
+    ("labels", "classes", "expected_classes", "expected"),
+    [
+        (["b10", "B9", "a", ""], None, ["a", "B9", "b10"], (2, 1, 0, -100)),
+        (["3", "01", "-1", "3.0"], None, range(4), (3, 1, -100, 3)),
+        (["2", "NA", "0", "2"], None, range(3), (2, -100, 0, 2)),
+        (["wave", "-1", "0.5", "wave"], None, ["0.5", "wave"], (1, -100, 0, 1)),
+        (["b", "a", "b", ""], ["b", "c", "a"], ["b", "c", "a"], (0, 2, 0, -100)),
+        (["7", "3.0", "7", "3"], [7, 3], [7, 3], (0, 1, 0, 1)),
+        (["", "", "", ""], ["a"], ["a"], (-100,) * 4),
+        (["x", "x", "x", "x"], "folders", ["jump", "wave"], (1, 1, 0, 0)),
+    ],
+)
+def test_labels_become_indices(features, labels, classes, expected_classes, expected):
+    table = write("labels.csv", "\n".join(["path,label", *map(",".join, zip(CLIPS, labels, strict=True))]))
+    data = mh.FeatureDataset(features, table=table, classes=classes)
+    assert (data.classes, data.labels) == (expected_classes, expected)
+
+
+def test_folders_give_classes(features):
+    table = write("testlist01.txt", "wave/b.mp4\njump/c.mp4\n")
+    plain = mh.FeatureDataset(features, table=table)
+    assert plain.classes is None
+    assert "label" not in plain[0]
+    assert mh.FeatureDataset(features, table=table, classes=["sit", "wave", "jump"]).labels == (1, 2)
+    data = mh.FeatureDataset(features, classes="folders", sources=["wave/b.mp4"])
+    assert (data.classes, data.labels) == (["jump", "wave"], (1,))
+    assert "row" not in data[0]
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "error", "value"),
+    [
+        ("wave/a.mp4,a,train\nwave/x.mp4,a,train\ny.mp4,a,train", {}, FileNotFoundError, r"2 of 3.*x\.mp4.*line 3.*-o"),
+        ("ave/a.mp4,a,train", {"skip_missing": True}, FileNotFoundError, r"ave/a\.mp4"),
+        ("wave/b.mp4,a,train\na.mp4,a,test", {"split": "train"}, ValueError, r"line 3.*jump.a\.mp4.*wave.a\.mp4"),
+        ("x/wave/a.mp4,a,train\ny/wave/a.mp4,a,test", {"split": "train"}, ValueError, "x/wave.*line 2.*y/wave.*line 3"),
+        ("wave/a.mp4,a,train", {"split": "val"}, ValueError, "'train'.*'val'"),
+        ("wave/a.mp4,a,", {"split": "val"}, ValueError, "'val'"),
+        ("wave/a.mp4,1,\nwave/b.mp4,0.25,", {}, ValueError, r"line 3.*'0\.25'"),
+        ("wave/a.mp4,-2,", {}, ValueError, "line 2.*'-2'"),
+        ("wave/a.mp4,a,\nwave/b.mp4,b,", {"classes": ["a"]}, ValueError, "line 3.*'b'"),
+        ("wave/a.mp4,a,", {"classes": ["a", "b", "a"]}, ValueError, "'a'"),
+        ("b.mp4,a,", {"classes": "folders"}, ValueError, r"line 2.*b\.mp4"),
+        ("", {}, ValueError, r"labels\.csv"),
+    ],
+)
+def test_wrong_rows_are_named(features, text, options, error, value):
+    with pytest.raises(error, match=value):
+        mh.FeatureDataset(features, table=write("labels.csv", f"path,label,split\n{text}\n"), **options)
+
+
+def test_table_must_be_a_path_or_a_data_frame(features):
+    with pytest.raises(TypeError, match="list"):
+        mh.FeatureDataset(features, table=["wave/a.mp4"])
+
+
+def test_missing_rows_may_be_skipped(features):
+    table = write("labels.csv", "path,label,split\ngone.mp4,a,1\nwave/b.mp4,b,1\njump/c.mp4,c,2\n")
+    assert labelled(mh.FeatureDataset(features, table=table, split="2")) == [(4, "c")]
+    data = mh.FeatureDataset(features, table=table, split="1", skip_missing=True)
+    assert [(item["row"], item["label"]) for item in data] == [(1, 1)]
+
+
+@pytest.mark.parametrize("prefix", ["", "../clips/", "{root}/clips/"])
+def test_equal_names_in_other_folders_do_not_match(net, tmp_path, prefix):
+    tables = []
+    for seed, name in enumerate(["train/wave/001.mp4", "test/jump/001.mp4"]):
+        write_clip(f"clips/{name}", 2, seed)
+        tables.append(write(f"lists/{seed}.csv", f"path,label\n{prefix.format(root=tmp_path)}{name},a\n"))
+    (written,) = extract_features(net, tables[0], "features", **SMALL).done
+    assert len(mh.FeatureDataset("features", table=tables[0])) == 1
+    with pytest.raises(FileNotFoundError, match="test/jump/001"):
+        mh.FeatureDataset("features", table=tables[1])
+    assert tmp_path.name not in str(read_metadata(written.output))
+
+
+def test_absolute_table_may_move(net, tmp_path):
+    names = ["wave/a.mp4", "jump/b.mp4"]
+    for seed, name in enumerate(names):
+        write_clip(f"secret/clips/{name}", 2 + seed, seed)
+    table = write("list.txt", "\n".join(f"{tmp_path}/secret/clips/{name}" for name in names))
+    done = extract_features(net, table, "features", **SMALL).done
+    assert not any(word in str(read_metadata(done[0].output)) for word in ("secret", "wave"))
+    for prefix in ("/mnt/other/clips/", ""):
+        table = write("list.txt", "\n".join(prefix + name for name in names))
+        assert lengths(mh.FeatureDataset("features", table=table)) == [2, 3]
+
+
+def test_rerun_follows_a_clip_to_another_class(net):
+    write_clip("clips/wave/a.mp4", 2)
+    extract_features(net, write("lists/all.csv", "path,label\n../clips/wave/a.mp4,wave\n"), "features", **SMALL)
+    shutil.move("clips/wave", "clips/jump")
+    table = write("lists/all.csv", "path,label\n../clips/jump/a.mp4,jump\n")
+    assert len(extract_features(net, table, "features", **SMALL).done) == 1
+    assert labelled(mh.FeatureDataset("features", table=table)) == [(2, "jump")]
+    assert len(extract_features(net, table, "features", **SMALL).skipped) == 1
+    assert len(extract_features(net, "clips/jump", "features", **SMALL).skipped) == 1
+
+
+def test_old_parts_are_left_out(net):
+    write_clip("a.mp4", 20)
+    for boundary in (1.5, 0.5):
+        table = write("parts.csv", f"path,time_start,time_end,label\na.mp4,{boundary},2,stand\na.mp4,0,{boundary},sit")
+        extract_features(net, table, "features", **SMALL)
+    assert labelled(mh.FeatureDataset("features", table=table)) == [(15, "stand"), (5, "sit")]
+    with pytest.raises(FileNotFoundError, match=r"a\.mp4"):
+        mh.FeatureDataset("features", table=write("whole.txt", "a.mp4"))
+
+
+def test_equal_path_comes_first(net):
+    for seed, name in enumerate(["a.mp4", "day/a.mp4"]):
+        write_clip(f"clips/{name}", 2 + seed, seed)
+    extract_features(net, "clips", "features", **SMALL)
+    assert lengths(mh.FeatureDataset("features", table=write("list.txt", "day/a.mp4\na.mp4\n"))) == [3, 2]
