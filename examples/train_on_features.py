@@ -1,54 +1,56 @@
-"""Train a small temporal model on stored features and motion latents, and score it on other videos.
+"""Train a small classifier of actions on stored motion latents, score it, and run it on a new video.
 
-    midway-hub features clips/ --motion --keep cls --sample-fps 10 -o features
+    midway-hub features labels.csv --motion --keep cls --sample-fps 10 -o features
     python examples/train_on_features.py
 
-The folder `clips` has the videos as train/CLASS/NAME.mp4 and test/CLASS/NAME.mp4.
+The table `labels.csv` has the columns path, label and split. The new video is `clip.mp4`.
 """
 
 import torch
 import torch.nn.functional as F
-from torch import nn
+from torch import Tensor, nn
 from torch.utils.data import DataLoader, RandomSampler
 
 import midway_hub as mh
 
-train = mh.FeatureDataset("features/train", length=8)
-test = mh.FeatureDataset("features/test")  # whole videos
-classes = sorted({source.split("/")[0] for source in train.sources})
 
-
-def labels(batch: dict) -> torch.Tensor:
-    return torch.tensor([classes.index(source.split("/")[0]) for source in batch["source"]])
+def speeds(latents: Tensor) -> Tensor:
+    """The fastest sideways, downward and upward motion in each of the grid's 16 rows: (B, P, 256, 4) to (B, P, 48)."""
+    shifts = latents[..., :2].float()  # the first two values of a cell are its displacement
+    x, y = (shifts - shifts.median(2, keepdim=True).values).unbind(-1)  # without the camera's shift
+    cells = torch.stack([x.abs(), y.relu(), (-y).relu()], -1).unflatten(2, (16, 16))
+    return cells.amax(3).flatten(2)
 
 
 class Classifier(nn.Module):
-    """A GRU over what changes from each frame to the next: the CLS token, and motion anywhere in the frame."""
+    """A linear layer on the average speeds of a window or a video."""
 
-    def __init__(self, width: int = 64) -> None:
+    def __init__(self, classes: int) -> None:
         super().__init__()
-        self.appearance = nn.Sequential(nn.Dropout(0.5), nn.Linear(384, width))
-        self.motion = nn.Sequential(nn.BatchNorm2d(4), nn.Conv2d(4, width, kernel_size=3), nn.ReLU())
-        self.gru = nn.GRU(width, width, batch_first=True)
-        self.head = nn.Linear(width, len(classes))
+        self.head = nn.Sequential(nn.BatchNorm1d(48), nn.Dropout(0.3), nn.Linear(48, classes))
 
-    def forward(self, batch: dict) -> torch.Tensor:
-        latents = batch["latents"]  # (B, T-1, 256, 4), on a 16×16 grid
-        maps = latents.flatten(0, 1).mT.unflatten(2, (16, 16))
-        motion = self.motion(maps).amax((2, 3)).unflatten(0, latents.shape[:2])
-        steps = self.appearance(batch["cls"].diff(dim=1)) + motion
-        return self.head(self.gru(steps)[0].mean(1))
+    def forward(self, latents: Tensor, mask: Tensor) -> Tensor:
+        pairs = mask[:, 1:, None]  # a latent is real if its second frame is
+        average = (speeds(latents) * pairs).sum(1) / pairs.sum(1).clamp(min=1)
+        return self.head(average.sqrt())
 
+
+train = mh.FeatureDataset("features", length=16, table="labels.csv", split="train", drop_last=False)
+test = mh.FeatureDataset("features", table="labels.csv", split="test")  # whole videos
 
 torch.manual_seed(0)
-model = Classifier()
-optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, weight_decay=0.1)
+model = Classifier(len(train.classes))
+optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3, weight_decay=0.1)
 sampler = RandomSampler(train, num_samples=300 * 32)  # 300 steps
-for batch in DataLoader(train, batch_size=32, sampler=sampler):
+for batch in DataLoader(train, batch_size=32, sampler=sampler, collate_fn=train.collate):
     optimizer.zero_grad()
-    F.cross_entropy(model(batch), labels(batch)).backward()
+    F.cross_entropy(model(batch["latents"], batch["mask"]), batch["label"]).backward()
     optimizer.step()
 
-with torch.no_grad():
-    correct = sum((model.eval()(batch).argmax(1) == labels(batch)).item() for batch in DataLoader(test))
-print(f"accuracy on {len(test)} other videos: {correct / len(test):.0%}")
+model.eval().requires_grad_(False)
+batches = DataLoader(test, batch_size=32, collate_fn=test.collate)
+correct = torch.cat([model(batch["latents"], batch["mask"]).argmax(1) == batch["label"] for batch in batches])
+print(f"accuracy on {len(test)} other videos: {correct.float().mean():.0%}")
+
+new = train.collate([train.extract("clip.mp4")])
+print("clip.mp4:", train.classes[model(new["latents"], new["mask"]).argmax()])

@@ -75,12 +75,16 @@ def write_example_files(folder: Path) -> None:
     write_video(folder / "videos/street.mp4", street, fps=FPS)
     write_video(folder / "actions/forward/walk.mp4", walk[:2], fps=FPS)
     write_video(folder / "actions/backward/walk.mp4", walk[1::-1], fps=FPS)
+    rows = ["path,label,split"]
     for split, frame in {"train": street[0], "test": walk[0]}.items():
         for label, step in {"forward": 4, "backward": -4}.items():
             (folder / "clips" / split / label).mkdir(parents=True)
             write_video(
                 folder / f"clips/{split}/{label}/clip.mp4", [np.roll(frame, step * t, 1) for t in range(9)], fps=10
             )
+            rows.append(f"clips/{split}/{label}/clip.mp4,{label},{split}")
+    (folder / "labels.csv").write_text("\n".join(rows))
+    (folder / "sensor.csv").write_text("seconds,steering\n0,0\n1,1\n")
     np.savetxt(folder / "steering.csv", np.arange(FRAMES - 1))
     shutil.copy(folder / "videos/walk.mp4", folder / "clip.mp4")
     for name, frame in {"a.png": walk[0], "b.png": walk[2], "street.jpg": street[0]}.items():
