@@ -11,8 +11,9 @@ from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.warnings import collect_warnings
 from midway_hub.app import html, results, tabs
 from midway_hub.app.clips import SampleClip
-from midway_hub.app.session import UPLOAD, Model, Models, PageOptions, Session, Sessions, StoppedError
+from midway_hub.app.session import Model, Models, PageOptions, Session, Sessions
 from midway_hub.app.tabs import Context, clamped, steps
+from midway_hub.app.work import UPLOAD, StoppedError
 from midway_hub.media.samples import sample_clip
 from midway_hub.media.video import open_video
 from midway_hub.registry import best_first, get_entry, list_models
@@ -265,7 +266,7 @@ def build_page(
         sessions.ready |= {(opening,): overview, (opening, *start.key, results.LENGTH): overview}
 
     def arrive(request: gr.Request) -> None:
-        sessions.of(str(request.session_hash))
+        sessions.of(str(request.session_hash)).works.open_tab = opening
 
     def leave(request: gr.Request) -> None:
         sessions.close(str(request.session_hash))
@@ -282,7 +283,7 @@ def build_page(
             elem_id="mw-length",
             render=False,  # `Controls` places it
         )
-        context = Context(sessions, gr.State(""), gr.State(opening), clamped(length), page.load(arrive, queue=False))
+        context = Context(sessions, gr.State(""), clamped(length), page.load(arrive, queue=False))
         above = gr.Column()
         with gr.Tabs(selected=opening):
             tabs.build(context, models, start, options.live)

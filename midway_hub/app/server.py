@@ -17,6 +17,7 @@ from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.app.clips import Limits
 from midway_hub.app.html import script
 from midway_hub.app.session import Models, PageOptions
+from midway_hub.app.work import MAX_PENDING
 
 if TYPE_CHECKING:
     import gradio as gr
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 
 
 MIN_GRADIO = "6.34"
+QUICK_THREADS = 40  # for all events but long computations, which is Gradio's default
 SYSTEM_FONTS = ["system-ui", "Segoe UI", "Roboto", "Helvetica Neue", "Noto Sans", "Arial", "sans-serif"]
 SYSTEM_MONO = ["ui-monospace", "SFMono-Regular", "Menlo", "Consolas", "monospace"]
 
@@ -118,6 +120,7 @@ def launch(
         mcp_server=False,
         ssr_mode=False,
         pwa=False,
+        max_threads=MAX_PENDING + QUICK_THREADS,
         max_file_size=limits.max_bytes,
         allowed_paths=[str(folder)],
         app_kwargs={"middleware": access.middleware() if access else []},

@@ -5,14 +5,12 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
-from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
 import torch
-from torch import nn
 
 from midway_hub._utils.device_lock import device_lock
 from midway_hub._utils.progress import Progress
@@ -24,6 +22,7 @@ from midway_hub.app.live import FrameSource
 from midway_hub.app.live.scaling import INPUT_SIDE
 from midway_hub.app.live.session import LiveSession
 from midway_hub.app.selection import Selection
+from midway_hub.app.work import UPLOAD, Scheduler, Work, WorkQueue, stoppable
 from midway_hub.inference.core.models import Device, get_model
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FLOW_MODEL, RegisteredName, get_entry, list_models
@@ -55,96 +54,6 @@ class PageOptions:
     any_model: bool = False
     limits: Limits = field(default_factory=Limits)  # maximum size of uploads
     live: LiveOptions = field(default_factory=LiveOptions)
-
-
-# -- cancellation ------------------------------------------------------------------------------------------------------
-_current: ContextVar[Work | None] = ContextVar("the work of this thread", default=None)
-
-
-class StoppedError(Exception):
-    """Work was cancelled."""
-
-
-class Work:
-    """A computation that can be cancelled between its steps."""
-
-    stopped = False
-
-    def stop(self) -> None:
-        self.stopped = True
-
-    def check(self) -> None:
-        if self.stopped:
-            raise StoppedError
-
-    def watched(self, progress: Progress) -> Progress:
-        """Return progress calls that also check for cancellation."""
-
-        def update(what: str, done: int, total: int) -> None:
-            self.check()
-            progress(what, done, total)
-
-        return update
-
-
-class Works:
-    """The running computations of one user, at most one of each kind."""
-
-    def __init__(self) -> None:
-        self.closed = False
-        self._running: dict[str, Work] = {}
-        self._lock = threading.Lock()
-
-    @contextmanager
-    def begin(self, kind: str) -> Iterator[Work]:
-        """Run a computation, and cancel an older one of its kind; `stoppable` networks check for cancellation."""
-        work = Work()
-        with self._lock:
-            older = self._running.get(kind)
-            self._running[kind] = work
-            if self.closed:
-                work.stop()
-        if older is not None:
-            older.stop()
-        try:
-            with _current.set(work):
-                work.check()
-                yield work
-                work.check()
-        except Exception as error:
-            if work.stopped:  # such as files that were deleted meanwhile
-                raise StoppedError from error
-            raise
-        finally:
-            with self._lock:
-                if self._running.get(kind) is work:
-                    del self._running[kind]
-
-    def stop(self, kind: str | None = None, *, but: str | None = None) -> bool:
-        """Cancel the computation of a kind, or all except one kind; returns whether there were any."""
-        with self._lock:
-            stopping = [work for name, work in self._running.items() if name != but and kind in (None, name)]
-        for work in stopping:
-            work.stop()
-        return bool(stopping)
-
-    def close(self) -> None:
-        """Cancel all computations, also later ones."""
-        with self._lock:
-            self.closed = True
-        self.stop()
-
-
-def stoppable[Network: nn.Module](net: Network) -> Network:
-    """Make a network check for cancellation before every layer."""
-
-    def check(*_: Any) -> None:
-        if work := _current.get():
-            work.check()
-
-    for module in net.modules():
-        module.register_forward_pre_hook(check)
-    return net
 
 
 # -- networks ----------------------------------------------------------------------------------------------------------
@@ -263,7 +172,17 @@ class Models:
 
 
 # -- users -------------------------------------------------------------------------------------------------------------
-UPLOAD = "upload"  # the kind of work that continues when the clip, its frames or the model change
+@dataclass
+class TabState:
+    """What a tab shows or is computing.
+
+    Attributes:
+        key: Everything that the result depends on.
+        is_settled: Whether the result is finished, or its user has cancelled it.
+    """
+
+    key: tuple[Any, ...]
+    is_settled: bool = False
 
 
 class Session:
@@ -277,28 +196,40 @@ class Session:
         place: Query point of the correspondence, as shares of the frame's width and height.
         points: Query points of the tracks.
         selection: The objects that were clicked in the source frame, if any.
-        shown: By kind, what the shown result was computed from; a marker while it is being computed.
+        shown: By kind, what each tab shows. A tab without an entry computes its result when it is open.
     """
 
     source: int
     selection: Selection | None
 
-    def __init__(self, clip: VideoClip, model: Model, uploads: Uploads) -> None:
-        self.lock, self.works, self.model, self.uploads = threading.RLock(), Works(), model, uploads
-        self.live, self.shown, self._opening = LiveSession(), dict[str, Any](), threading.Lock()
+    def __init__(self, clip: VideoClip, model: Model, uploads: Uploads, scheduler: Scheduler | None = None) -> None:
+        self.model = model
+        self.uploads = uploads
+        self.lock = threading.RLock()
+        self.works = WorkQueue(scheduler or Scheduler())
+        self.live = LiveSession()
+        self.shown: dict[str, TabState] = {}
+        self._opening = threading.Lock()
         self._level: int | None = None
         self._open(clip, clip.path)
 
     @contextmanager
     def work(self, kind: str) -> Iterator[Work]:
-        """Run a computation, see `Works.begin`; its files are deleted if the user leaves meanwhile."""
+        """Run a computation, see `WorkQueue.begin`; its files are deleted if the user leaves meanwhile."""
         try:
-            with self.works.begin(kind) as work, device_lock(self.model.net.device):
-                work.check()  # it may have been cancelled while it waited for the device
+            with self.works.begin(kind, self.model.net.device) as work:
                 yield work
         finally:
             if self.works.closed:
                 self.uploads.clear()
+
+    def interrupt(self, kind: str | None = None) -> None:
+        """Cancel the unfinished result of a kind, or all, to be computed again when their tabs are open."""
+        with self.lock:
+            self.works.stop(kind, but=UPLOAD)
+            for name, state in list(self.shown.items()):
+                if kind in (None, name) and not state.is_settled:
+                    self.shown.pop(name, None)
 
     def error(self, trouble: BaseException) -> str:
         """Return the HTML of an error, which calls uploaded files by their original names."""
@@ -345,13 +276,13 @@ class Session:
 
     def use(self, model: Model) -> None:
         with self.lock:
-            self.works.stop(but=UPLOAD)
+            self.interrupt()
             self.model = model
 
     def choose_frames(self, source: float, gap: float) -> None:
         """Choose the source frame and the gap to the next one, within the clip."""
         with self.lock:
-            self.works.stop(but=UPLOAD)
+            self.interrupt()
             source = min(max(0, int(source)), len(self.clip) - 2)
             if source != self.source:
                 self.points.clear()
@@ -391,7 +322,7 @@ class Session:
         return min(self.source + self.target_gap, len(self.clip) - 1)
 
     def _open(self, clip: Clip, film: Path | None) -> None:
-        self.works.stop(but=UPLOAD)
+        self.interrupt()
         self.clip, self.film = clip, film
         self.source, self.gap, self.target_gap = clip.moment.source, clip.moment.gap, clip.moment.target_gap
         self.place = clip.moment.queries[0] if clip.moment.queries else (0.5, 0.5)
@@ -414,6 +345,7 @@ class Sessions:
     def __init__(self, bundled: VideoClip, model: Callable[[], Model], folder: Path, limits: Limits) -> None:
         self.bundled, self.limits, self.ready = bundled, limits, dict[tuple[Any, ...], str]()
         self._model, self._folder = model, folder
+        self._scheduler = Scheduler()
         self._open: dict[str, Session] = {}
         self._lock = threading.Lock()
 
@@ -422,7 +354,7 @@ class Sessions:
         with self._lock:
             if key not in self._open:
                 uploads = Uploads(self._folder / uuid4().hex, self.limits)
-                self._open[key] = Session(self.bundled, self._model(), uploads)
+                self._open[key] = Session(self.bundled, self._model(), uploads, self._scheduler)
             return self._open[key]
 
     def find(self, key: str) -> Session | None:

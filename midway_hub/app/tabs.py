@@ -22,7 +22,8 @@ from midway_hub.app.live.session import live_element
 from midway_hub.app.pickers import MAX_POINTS, add_point, draw_objects, draw_points, draw_query
 from midway_hub.app.results import ALL_CLASSES, COARSE, DIS, GROUPS, HEAD, METHODS
 from midway_hub.app.selection import ADD_PART, NEW_OBJECT, REMOVE_PART, Selection
-from midway_hub.app.session import LiveOptions, Model, Models, Session, Sessions, StoppedError
+from midway_hub.app.session import LiveOptions, Model, Models, Session, Sessions, TabState
+from midway_hub.app.work import MAX_PENDING, StoppedError
 from midway_hub.models.running.flow_baselines import is_peer, make_peer
 from midway_hub.registry import best_first, offline_flow_models
 
@@ -60,7 +61,6 @@ class Context:
 
     sessions: Sessions  # the users of the page
     changed: gr.State  # changes whenever a user's clip, frames or model do
-    opened: gr.State  # the kind of result in the open tab
     length: gr.State  # the number of frames that results cover
     loaded: Any  # the event after which a user has a session
 
@@ -71,10 +71,23 @@ class Context:
             raise gr.Error(EXPIRED, duration=None, title="Session ended", print_exception=False)
         return session
 
+    def on_open(self, tab: gr.Tab) -> Any:
+        """Note when a user opens a tab, whose id is the kind of its result; returns that event."""
+
+        def open_tab(request: gr.Request) -> None:
+            if session := self.sessions.find(str(request.session_hash)):
+                session.works.open_tab = str(tab.id)
+
+        # One at a time, so that the tab that was clicked last is the open one.
+        in_order: dict[str, Any] = {"trigger_mode": "multiple", "concurrency_id": "tabs", "concurrency_limit": 1}
+        return tab.select(open_tab, show_progress="hidden", **in_order)
+
     def result(
         self, tab: gr.Tab, kind: str, compute: Compute, options: Sequence[Any] = (), after: Sequence[Any] = ()
     ) -> None:
         """Add a result to a tab: computed when the tab opens, and whenever the clip, the model or an option changes.
+
+        A computation goes on while other tabs are open, and one that the user has cancelled stays cancelled.
 
         Args:
             kind: Its id; a newer computation cancels an older one of the same kind.
@@ -89,40 +102,33 @@ class Context:
                 again = gr.Button("Run again", size="sm", elem_id=f"mw-{kind}-run")
                 cancel = gr.Button("Cancel", size="sm", elem_id=f"mw-{kind}-cancel", elem_classes="mw-cancel")
 
+        def key_of(session: Session, values: dict[Any, Any]) -> tuple[Any, ...]:
+            chosen = (values[option] for option in options)
+            return (*session.key, *(tuple(value) if isinstance(value, list) else value for value in chosen))
+
         def answer(values: dict[Any, Any], request: gr.Request, progress: gr.Progress, force: bool) -> Iterator[Any]:
             session = self.sessions.find(str(request.session_hash))
             if session is None:
                 yield html.note(EXPIRED, "wrong")
                 return
-            chosen = [values[option] for option in options]
-            key = (*session.key, *(tuple(value) if isinstance(value, list) else value for value in chosen))
-            if not force and (values[self.opened] != kind or session.shown.get(kind) == key):
-                yield gr.skip()
-                return
 
-            session.works.stop(kind)
-            if (kind, *key) in self.sessions.ready:
-                session.shown[kind] = key
-                yield self.sessions.ready[kind, *key]
-                return
+            with session.lock:
+                state = TabState(key_of(session, values))
+                earlier = session.shown.get(kind)
+                is_current = earlier is not None and earlier.key == state.key
+                is_needed = force or (session.works.open_tab == kind and not is_current)
+                if is_needed:
+                    session.works.stop(kind)
+                    session.shown[kind] = state
 
-            # Gradio hides its progress bar when any of several events ends, which would uncover the old result.
-            marker = session.shown[kind] = object()
-            yield html.computing()
-            warnings: list[str] = []
-            try:
-                if session.shown.get(kind) is not marker:  # a newer event has overtaken this one
-                    raise StoppedError
-                with session.work(kind) as work, collect_warnings(warnings):
-                    made = compute(session, work.watched(steps(progress)), *chosen)
-                if session.shown.get(kind) is marker:
-                    session.shown[kind] = key
-            except StoppedError:
+            if not is_needed:
                 yield gr.skip()
-                return
-            except html.FAILURES as error:
-                made = session.error(error)
-            yield session.warnings(warnings) + made
+            elif (kind, *state.key) in self.sessions.ready:
+                state.is_settled = True
+                yield self.sessions.ready[kind, *state.key]
+            else:
+                chosen = [values[option] for option in options]
+                yield from _computed(session, kind, state, lambda report: compute(session, report, *chosen), progress)
 
         def update(values: dict[Any, Any], request: gr.Request, progress: gr.Progress = gr.Progress()) -> Any:  # noqa: B008
             yield from answer(values, request, progress, False)
@@ -130,16 +136,17 @@ class Context:
         def run(values: dict[Any, Any], request: gr.Request, progress: gr.Progress = gr.Progress()) -> Any:  # noqa: B008
             yield from answer(values, request, progress, True)
 
-        def stop(request: gr.Request) -> str:
+        def stop(values: dict[Any, Any], request: gr.Request) -> str:
             session = self.session(request)
-            session.shown.pop(kind, None)
-            session.works.stop(kind)
+            with session.lock:
+                session.shown[kind] = TabState(key_of(session, values), is_settled=True)
+                session.works.stop(kind)
             return html.note(CANCELLED)
 
-        inputs = {self.opened, *options}
-        # Several at once: a newer one cancels the older ones, which it would otherwise wait for.
-        long: dict[str, Any] = {"trigger_mode": "multiple", "concurrency_id": "long", "concurrency_limit": 4}
-        opening = tab.select(lambda: kind, None, self.opened, show_progress="hidden")
+        inputs = {self.changed, *options}  # only a set that is not empty is passed as a dictionary
+        # The `Scheduler` decides which of them run. A newer one cancels an older one, so it must not wait for it here.
+        long: dict[str, Any] = {"trigger_mode": "multiple", "concurrency_id": "long", "concurrency_limit": MAX_PENDING}
+        opening = self.on_open(tab)
         inputs_changed = [option.change for option in options]  # removing an item of a list is no `input`
         events = [
             gr.on([self.changed.change, *inputs_changed], update, inputs, shown, **long),
@@ -147,12 +154,38 @@ class Context:
             again.click(run, inputs, shown, **long),
         ]
         # Not through the queue, where the computation to cancel may be waiting.
-        cancel.click(stop, None, shown, queue=False, show_progress="hidden", cancels=events)
+        cancel.click(stop, inputs, shown, queue=False, show_progress="hidden", cancels=events)
+
+
+def _computed(
+    session: Session, kind: str, state: TabState, compute: Callable[[Progress], str], progress: gr.Progress
+) -> Iterator[Any]:
+    """Yield a placeholder and then a tab's result, unless another `state` replaces this one meanwhile."""
+    warnings: list[str] = []
+    try:
+        # Gradio hides its progress bar when any of several events ends, which would uncover the old result.
+        yield html.computing()
+        if session.shown.get(kind) is not state:
+            raise StoppedError
+        with session.work(kind) as work, collect_warnings(warnings):
+            work.wait_for_turn(steps(progress))
+            made = compute(work.watched(steps(progress)))
+        state.is_settled = True
+    except StoppedError:
+        yield gr.skip()
+        return
+    except html.FAILURES as error:
+        made = session.error(error)
+    finally:
+        with session.lock:  # what has failed is tried again when its tab is next opened
+            if not state.is_settled and session.shown.get(kind) is state:
+                session.shown.pop(kind, None)
+    yield session.warnings(warnings) + made
 
 
 def steps(progress: gr.Progress) -> Progress:
     """Adapt Gradio's progress bar to the package's progress calls."""
-    return lambda what, done, total: progress((done, total), desc=what)
+    return lambda what, done, total: progress((done, total) if total else None, desc=what)
 
 
 def build(context: Context, models: Models, start: Session, live: LiveOptions) -> None:
@@ -203,7 +236,8 @@ def build(context: Context, models: Models, start: Session, live: LiveOptions) -
         gr.Markdown("**Patch features**, reduced to three colours by PCA. Similar colours mean similar features.")
         count = clamped(gr.Slider(2, 12, value=4, step=1, buttons=[], label="Frames to show"))
         context.result(tab, "features", results.features, [count, length])
-    with gr.Tab("Live", id=LIVE):
+    with gr.Tab("Live", id=LIVE) as tab:
+        context.on_open(tab)
         _live(context, models, start.model, live)
 
 
@@ -315,7 +349,7 @@ def _objects(context: Context, tab: gr.Tab, start: Session, *, offline: bool) ->
 
     def select(action: str, request: gr.Request, event: gr.EventData) -> str:
         session = context.session(request)
-        session.works.stop(OBJECTS)
+        session.interrupt(OBJECTS)
         with session.lock:
             if session.selection is None:
                 frame = next(session.clip.originals([session.source]))

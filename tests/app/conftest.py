@@ -116,6 +116,21 @@ def app(built_page, request):
         values = {component: component.value for component in event.inputs}
         return [*event.fn(values, gr.Request(session_hash=user), lambda *_, **__: None)][-1]
 
+    def open_tab(kind):
+        """Open a tab with its default options, and return a generator of what it shows."""
+        sessions.of(user).works.open_tab = kind
+        event = next(
+            each for each in blocks.fns.values() if each.name == "update" and each.outputs[0].elem_id == f"mw-{kind}"
+        )
+        values = {component: component.value for component in event.inputs}
+        return event.fn(values, gr.Request(session_hash=user), lambda *_, **__: None)
+
+    def cancel(kind):
+        event = next(
+            each for each in blocks.fns.values() if each.name == "stop" and each.outputs[0].elem_id == f"mw-{kind}"
+        )
+        return event.fn({component: component.value for component in event.inputs}, gr.Request(session_hash=user))
+
     def trigger(element, *values):
         """Call the handler of an element as that user, and return its outputs by element."""
         event = event_of(element)
@@ -129,5 +144,13 @@ def app(built_page, request):
 
     tabs = [block.id for block in blocks.blocks.values() if isinstance(block, gr.Tab)]
     return SimpleNamespace(
-        blocks=blocks, tabs=tabs, sessions=sessions, user=user, trigger=trigger, run=run, handler=handler
+        blocks=blocks,
+        tabs=tabs,
+        sessions=sessions,
+        user=user,
+        trigger=trigger,
+        run=run,
+        open_tab=open_tab,
+        cancel=cancel,
+        handler=handler,
     )

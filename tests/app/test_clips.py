@@ -10,7 +10,7 @@ from PIL import Image
 
 from midway_hub._utils.progress import no_progress
 from midway_hub.app.clips import FramePair, VideoClip
-from midway_hub.app.session import StoppedError
+from midway_hub.app.work import StoppedError
 
 pytestmark = pytest.mark.usefixtures("small_inputs")
 

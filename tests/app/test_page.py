@@ -1,6 +1,7 @@
 """The page's layout and the handlers of its controls, without a browser."""
 
 import logging
+from unittest.mock import Mock
 
 import av
 import numpy as np
@@ -127,3 +128,49 @@ def test_distance_is_shown_and_chosen(app, small_inputs):
     (show,) = (each for each in app.blocks.fns.values() if "mw-distance" in [out.elem_id for out in each.outputs])
     slider = show.fn(gr.Request(session_hash=app.user))
     assert (slider.value, slider.maximum) == (4, 9)
+
+
+def is_skipped(updates):
+    import gradio as gr
+
+    return [*updates] == [gr.skip()]
+
+
+def test_returning_to_a_tab_does_not_restart_it(app, small_inputs):
+    first = app.open_tab("features")
+    assert "Computing" in next(first)
+    [*app.open_tab("objects")]
+    assert is_skipped(app.open_tab("features"))
+    assert "features.png" in next(first)
+    assert is_skipped(app.open_tab("features"))
+
+
+@pytest.mark.parametrize("has_begun", [True, False])
+def test_cancelled_result_stays_cancelled_until_a_change(app, has_begun):
+    first = app.open_tab("flow")
+    if has_begun:
+        next(first)
+    app.cancel("flow")
+    assert is_skipped(first)
+    assert is_skipped(app.open_tab("flow"))
+
+    app.sessions.of(app.user).choose_frames(1, 1)
+    assert "Computing" in next(app.open_tab("flow"))
+
+
+def test_interrupted_result_is_computed_again(app):
+    session = app.sessions.of(app.user)
+    first = app.open_tab("flow")
+    next(first)
+    session.choose_frames(1, 1)
+    session.choose_frames(0, 1)  # as it was
+    second = app.open_tab("flow")
+    assert "Computing" in next(second)
+    assert is_skipped(first)
+    assert is_skipped(app.open_tab("flow"))
+
+
+def test_failed_result_is_tried_again(app, monkeypatch):
+    monkeypatch.setattr(app.sessions.of(app.user), "snapshot", Mock(side_effect=OSError("no connection")))
+    for _ in range(2):
+        assert "no connection" in [*app.open_tab("flow")][-1]

@@ -704,6 +704,69 @@ def test_what_other_visitors_do_does_not_wait_for_long_work(page, browser, serve
     ends(passes)
 
 
+def progress_of(page, kind, at_least):
+    """Wait until a progress bar has reached a number of steps, and return the number that it shows."""
+    steps = f"document.querySelector('#mw-{kind}').innerText.match(/(\\d+)\\/\\d+/)?.[1]"
+    return int(page.wait_for_function(f"(steps => steps >= {at_least} && steps)({steps})").json_value())
+
+
+def test_work_continues_behind_another_tab(page, server, slow, passes, tmp_path):
+    shorten(page, 20)
+    slow(0.002)
+    begin(page, "flow", passes)
+    before = progress_of(page, "flow", 1)
+    (folder,) = server[1].rglob("flow_*")
+    open_tab(page, "Segmentation")
+    says(page, "#mw-segmentation", "does not segment")
+    open_tab(page, "Flow")
+    assert progress_of(page, "flow", 0) >= before
+    page.screenshot(path=tmp_path / "continued.png")
+
+    open_tab(page, "Segmentation")
+    slow(0)
+    ends(passes)
+    open_tab(page, "Flow")
+    assert folder.name in page.get_attribute("#mw-flow video", "src")
+    plays(page, "#mw-flow")
+
+
+def test_cancelled_work_stays_cancelled(page, slow, passes):
+    slow(0.05)
+    begin(page, "flow", passes)
+    page.click("#mw-flow-cancel")
+    says(page, "#mw-flow", "Cancelled.")
+    open_tab(page, "Segmentation")
+    says(page, "#mw-segmentation", "does not segment")
+    ends(passes)
+    open_tab(page, "Flow")
+    page.wait_for_timeout(2000)
+    assert not goes_on(passes)
+    assert "Cancelled." in words_of(page, "flow")
+
+
+def test_hidden_work_blocks_no_open_tab(page, browser, server, slow, passes):
+    shorten(page, 200)
+    slow(0.005)
+    hidden = ("flow", "tracks", "latents", "overview")
+    for kind in hidden:
+        open_tab(page, kind.capitalize())
+        page.locator(f"#mw-{kind} .mw-computing").wait_for(state="attached")
+    open_tab(page, "Features")
+    page.wait_for_selector("#mw-features img")
+
+    with browser.new_page() as visitor:
+        visitor.set_default_timeout(PATIENCE)
+        visitor.goto(server[0])
+        plays(visitor, "#mw-overview")
+        open_tab(visitor, "Features")
+        visitor.wait_for_selector("#mw-features img")
+    for kind in hidden:
+        open_tab(page, kind.capitalize())
+        assert page.locator(f"#mw-{kind} .mw-computing").count()
+    page.goto("about:blank")
+    ends(passes)
+
+
 @pytest.mark.parametrize("kind", ["flow", "features", "tracks"])
 @pytest.mark.parametrize("leave", [lambda page: page.close(), lambda page: page.goto("about:blank")])
 def test_work_ends_when_its_browser_is_gone(browser, server, slow, passes, kind, leave):

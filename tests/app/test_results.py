@@ -17,7 +17,8 @@ import midway_hub as mh
 from midway_hub._utils.progress import no_progress
 from midway_hub.app import figures, results, selection
 from midway_hub.app.clips import VideoClip
-from midway_hub.app.session import Model, Session, StoppedError, stoppable
+from midway_hub.app.session import Model, Session, TabState
+from midway_hub.app.work import StoppedError, stoppable
 from midway_hub.media.labels import read_label_map
 from midway_hub.registry import TOY_MODEL
 from midway_hub.tracking.points.tracks import Tracks
@@ -181,7 +182,7 @@ def test_downloaded_tracks_are_in_pixels_and_frames_of_the_original_video(with_h
 
 def test_a_result_is_computed_again_after_its_files_went_with_an_upload(session, video):
     sample = session.clip
-    session.shown["flow"] = session.key
+    session.shown["flow"] = TabState(session.key, is_settled=True)
     session.open_uploaded([video("one.mp4")], no_progress)
     session.open_bundled(sample)
     assert session.shown == {}

@@ -8,12 +8,13 @@ from functools import partial
 import pytest
 import torch
 from app_frames import SIZE
-from tiny_networks import make_minimal_net, make_tiny_net
+from tiny_networks import make_minimal_net
 
 from midway_hub._utils.device_lock import device_lock
 from midway_hub._utils.progress import no_progress
 from midway_hub.app.clips import Limits, Moment, VideoClip
-from midway_hub.app.session import UPLOAD, Model, Models, Session, Sessions, StoppedError, Works, stoppable
+from midway_hub.app.session import Model, Models, Session, Sessions
+from midway_hub.app.work import UPLOAD, StoppedError
 from midway_hub.inference.core.models import get_model
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import TOY_MODEL
@@ -164,77 +165,6 @@ def test_missing_encoder_is_an_error(tmp_path, monkeypatch):
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
     with pytest.raises(OSError, match="facebook/dinov2-small"):
         Models("cpu", offline=True).load_default(None)
-
-
-def test_the_newer_work_of_a_kind_ends_the_older_and_leaves_other_kinds_alone():
-    works = Works()
-
-    def overtaken():
-        with works.begin("flow") as older, works.begin("flow") as newer:
-            return older, newer
-
-    with works.begin("tracks") as other:
-        with pytest.raises(StoppedError):
-            overtaken()
-        assert not other.stopped
-    assert works.stop("flow") is False
-
-
-def test_the_end_of_the_older_work_leaves_the_newer_one_to_be_stopped():
-    works, net = Works(), stoppable(torch.nn.Linear(1, 1))
-    began = threading.Event()
-
-    def go_on():
-        with works.begin("flow"):
-            began.set()
-            while True:
-                net(torch.zeros(1))
-
-    with ThreadPoolExecutor(1) as another:
-        older = another.submit(go_on)
-        assert began.wait(10)
-        begun = works.begin("flow")
-        newer = begun.__enter__()
-        assert isinstance(older.exception(10), StoppedError)
-        assert not newer.stopped
-        assert works.stop("flow") is True
-        with pytest.raises(StoppedError):
-            begun.__exit__(None, None, None)
-
-
-@pytest.mark.parametrize("trouble", [FileNotFoundError("its file was deleted"), ValueError("of half a file"), None])
-def test_stopped_work_is_told_as_such_whatever_came_of_it(trouble):
-    works = Works()
-
-    def go_wrong():
-        with works.begin("tracks"):
-            assert works.stop("tracks") is True
-            if trouble:
-                raise trouble
-
-    with pytest.raises(StoppedError):
-        go_wrong()
-
-
-def test_trouble_of_work_that_was_not_stopped_stays_what_it_is():
-    with pytest.raises(FileNotFoundError, match="no such clip"), Works().begin("tracks"):
-        raise FileNotFoundError("no such clip")
-
-
-def test_a_network_ends_between_layers_for_the_one_whose_work_was_stopped_alone():
-    net, frames = stoppable(make_tiny_net()), torch.zeros(1, 3, 32, 32)
-
-    def encode(another):
-        with Works().begin("flow") as work:
-            net.encode(frames)
-            work.stop()
-            assert another.submit(net.encode, frames).result() is not None
-            net.encode(frames)
-            pytest.fail("it continued")
-
-    with ThreadPoolExecutor(1) as another, pytest.raises(StoppedError):
-        encode(another)
-    assert net.encode(frames) is not None
 
 
 @pytest.mark.parametrize(
