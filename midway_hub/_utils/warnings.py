@@ -1,4 +1,4 @@
-"""Warnings that point at the user's code, and collecting those of one computation."""
+"""Warnings that point at the user's code, collecting those of one computation, and logging each only once."""
 
 import inspect
 import logging
@@ -27,6 +27,27 @@ def collect_warnings(messages: list[str]) -> Iterator[None]:
     logging.getLogger("midway_hub").addFilter(_collect_record)  # a handler would replace the default one for stderr
     with _collected.set(messages):
         yield
+
+
+@contextmanager
+def log_warnings_once() -> Iterator[None]:
+    """Log each warning of this package only the first time, in all threads. `collect_warnings` still gets them all."""
+    logged: set[str] = set()
+
+    def is_new(record: logging.LogRecord) -> bool:
+        if record.levelno != logging.WARNING:
+            return True
+        is_repeated = record.getMessage() in logged
+        logged.add(record.getMessage())
+        return not is_repeated
+
+    logger = logging.getLogger("midway_hub")
+    logger.addFilter(_collect_record)  # first, since no filter sees a record that an earlier one has dropped
+    logger.addFilter(is_new)
+    try:
+        yield
+    finally:
+        logger.removeFilter(is_new)
 
 
 def _collect_record(record: logging.LogRecord) -> bool:

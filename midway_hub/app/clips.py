@@ -21,6 +21,7 @@ from midway_hub.media.finding import kind_of
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.tiff import is_tiff_stack
 from midway_hub.media.video import VideoError, open_images, open_video
+from midway_hub.media.video.container import open_container
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.media.video.images import ImageReader
 from midway_hub.media.video.sound import Sound
@@ -37,10 +38,7 @@ PREVIEW_SIDE = 360  # short side in pixels of the copy of a video that browsers 
 BROWSER_CONTAINERS = {"h264": "mp4", "av1": "mp4", "libdav1d": "mp4", "vp8": "webm", "vp9": "webm"}
 """Codecs that browsers play, and their containers."""
 
-UNREADABLE_ADVICE = (
-    "If the file is damaged, get a new copy from the camera or program that made it. An MP4 or MOV file whose "
-    "recording was interrupted lacks its index, which a tool such as untrunc can rebuild."
-)
+INDEX_ADVICE = "If its recording was interrupted, the file lacks its index, which a tool such as untrunc can rebuild."
 
 
 class DamagedVideoError(VideoError):
@@ -251,22 +249,28 @@ class Uploads:
         self.limits = limits
         self._names: dict[Path, str] = {}  # the original name of each upload, by its path here without extension
 
-    def take(self, files: Sequence[str | Path], progress: Progress) -> tuple[Clip, Path | None]:
+    def take(
+        self, files: Sequence[str | Path], progress: Progress, names: Sequence[str] = ()
+    ) -> tuple[Clip, Path | None]:
         """Move uploaded files here and open them as a clip; they are deleted if that fails.
+
+        Args:
+            names: What the files are called on their user's machine; default: as on this one. They are only shown.
 
         Returns:
             The clip, and a video of it that browsers play; None for two images.
         """
+        names = list(names) or [Path(file).name for file in files]
         kept = self.folder / uuid4().hex
         try:
             kept.mkdir(parents=True)
             paths = []
-            for number, file in enumerate(map(Path, files)):
+            for number, (file, name) in enumerate(zip(map(Path, files), names, strict=True)):
                 # The page serves this folder: with another extension, a file could run in the browser.
                 suffix = file.suffix.lower() if kind_of(file.name) else ".bin"
                 paths.append(Path(shutil.move(file, kept / f"upload_{number}{suffix}")))
-                self._names[paths[-1].with_suffix("")] = file.name
-            return self._clip(paths, [Path(file).name for file in files], progress)
+                self._names[paths[-1].with_suffix("")] = name
+            return self._clip(paths, names, progress)
         except BaseException:
             delete_tree(kept, own_root=self.folder)
             raise
@@ -310,9 +314,7 @@ class Uploads:
         size = sum(path.stat().st_size for path in paths)
         if size / 1e6 > self.limits.megabytes:
             raise ValueError(self.limits.size_message(names, size))
-        pictures = [
-            kind_of(name) == "image" and not is_tiff_stack(path) for name, path in zip(names, paths, strict=True)
-        ]
+        pictures = [kind_of(path.name) == "image" and not is_tiff_stack(path) for path in paths]
         if len(paths) == 2 and all(pictures):
             pair = FramePair(paths, names)
             _check_ratio(pair)
@@ -320,22 +322,28 @@ class Uploads:
             return pair, None
         if len(paths) != 1 or any(pictures):
             raise ValueError(f"Upload one video, or select two images together; got {', '.join(names) or 'nothing'}.")
+        (path,) = paths
         try:
-            clip = VideoClip(paths[0], names[0])
+            # Browsers play the upload itself if its codec suits them, but only under its container's extension.
+            if extension := _browser_extension(path):
+                path = path.rename(path.with_suffix(f".{extension}"))
+            clip = VideoClip(path, names[0])
         except VideoError as error:
-            raise VideoError(f"{self.with_names(str(error))}. {UNREADABLE_ADVICE}") from None
+            advice = INDEX_ADVICE if _may_lack_index(path, error) else ""
+            raise VideoError(f"{self.with_names(str(error))}. {advice}".strip()) from None
         if clip.times[-1] > self.limits.seconds:
             raise ValueError(
                 f"{clip.name} is {clip.times[-1]:.1f} s long, and the limit is {self.limits.seconds:g} s. "
                 "Upload a shorter video, or start the web app with a higher --max-seconds."
             )
         _check_ratio(clip)
+        return clip, path if extension else _write_preview(clip, progress)
 
-        # Browsers play the upload itself if its codec suits them, but only under its container's extension.
-        if extension := _browser_extension(clip.path):
-            clip.path = clip.path.rename(clip.path.with_suffix(f".{extension}"))
-            return clip, clip.path
-        return clip, _write_preview(clip, progress)
+
+def _may_lack_index(path: Path, error: VideoError) -> bool:
+    """Return whether a file begins as an MP4 or MOV file does, but FFmpeg could not open it."""
+    with path.open("rb") as file:
+        return isinstance(error.__cause__, av.FFmpegError) and file.read(8).endswith(b"ftyp")
 
 
 def _check_ratio(clip: Clip) -> None:
@@ -367,7 +375,9 @@ def _browser_extension(path: Path) -> str | None:
     """Return the extension under which browsers play a file as it is, if they do."""
     if is_tiff_stack(path):
         return None
-    with av.open(str(path)) as container:
-        stream = container.streams.video[0].codec_context
-        extension = BROWSER_CONTAINERS.get(stream.name)
-        return extension if stream.pix_fmt == "yuv420p" and extension in container.format.name.split(",") else None
+    with open_container(path) as container:
+        codec = container.streams.video[0].codec_context if container.streams.video else None
+        if codec is None or codec.pix_fmt != "yuv420p":
+            return None
+        extension = BROWSER_CONTAINERS.get(codec.name)
+        return extension if extension in container.format.name.split(",") else None

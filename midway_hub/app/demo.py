@@ -17,6 +17,7 @@ from midway_hub._utils.files.backups import Backup
 from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.threads import OrderedPool
+from midway_hub._utils.warnings import log_warnings_once
 from midway_hub.app import figures, overview, pages
 from midway_hub.app.clips import SampleClip, VideoClip
 from midway_hub.app.session import Model
@@ -78,7 +79,7 @@ def run_demo(
     if frames > MAX_FEATURE_FRAMES:
         raise ValueError(f"frames must be at most {MAX_FEATURE_FRAMES}, got {frames}")
 
-    with no_empty_folder(out), Backup(out) as backup:
+    with no_empty_folder(out), Backup(out) as backup, log_warnings_once():
         started = time.perf_counter()
         out.mkdir(parents=True, exist_ok=True)
         clip = SampleClip(sample_clip()) if video is None else VideoClip(video, video.name)

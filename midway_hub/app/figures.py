@@ -16,7 +16,7 @@ from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.app.clips import Clip, Moment, VideoClip
-from midway_hub.inference.flow.drawing import ColourScale, common_length
+from midway_hub.inference.flow.drawing import MIN_WHEEL, WHEEL_SHARE, ColourScale, FlowStyle, common_length
 from midway_hub.media.clip import Reading
 from midway_hub.media.image_clips import ImageClip
 from midway_hub.media.labels import are_of_worlds
@@ -165,17 +165,21 @@ def describe_frames(numbers: range) -> str:
 def draw_flow(result: mh.FlowResult) -> tuple[list[np.ndarray], str]:
     """Plot every pair of a clip's flow on one scale, with any occlusions in red on its frame.
 
+    Frames that are too small for a colour wheel are enlarged.
+
     Returns:
         The images, and sentences on their colour scale and on unreliable flow.
     """
     scale = colour_scale(result)
     height, width = result.flow.shape[1:3]
+    zoom = math.ceil(MIN_WHEEL / WHEEL_SHARE / min(height, width))
     images = []
     for pair in result:
-        image = np.array(pair.plot(max_flow=scale, arrows=True, side_by_side=True))
-        if pair.occluded is not None:
-            image[:, :width][pair.occluded] = OCCLUSION_COLOUR
-        images.append(image)
+        frame = (
+            pair.frame if pair.occluded is None else np.where(pair.occluded[..., None], OCCLUSION_COLOUR, pair.frame)
+        )
+        flow, frame = (array.repeat(zoom, 0).repeat(zoom, 1) for array in (pair.flow, frame.astype(np.uint8)))
+        images.append(np.asarray(FlowStyle(arrows=True, beside=True).picture(flow, scale, frame)))
     words = f"Full colour means {scale:g} px of motion or more, at {width}×{height} pixels."
     return images, f"{words} {unreliable_note(result.reliable)}".strip()
 

@@ -87,6 +87,11 @@ def grid(panels: Iterable[tuple[str, Image.Image]]) -> str:
     return f'<div class="mw-grid">{"".join(figures)}</div>'
 
 
+def pairs(rows: Iterable[Iterable[tuple[str, Image.Image]]]) -> str:
+    """Return pairs of captioned images, as many side by side as fit. A pair is never split across rows."""
+    return f'<div class="mw-pairs">{"".join(map(grid, rows))}</div>'
+
+
 def _aspect(picture: Image.Image) -> str:
     """Return the attribute from which the style sheet limits the height of a portrait image."""
     return f'style="--aspect: {picture.height / picture.width:.4f}"'

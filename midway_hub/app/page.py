@@ -29,6 +29,8 @@ TAKE_LAST_UPLOAD = (
     "() => { const name = sessionStorage.getItem('mw-upload'); sessionStorage.removeItem('mw-upload'); return name; }"
 )
 """Returns the name of the upload that `player.js` saw last in this tab of the browser, and forgets it."""
+WITH_ORIGINAL_NAMES = "files => [files, files.map(file => file.orig_name)]"
+"""Adds the names that the user's files have. Gradio removes characters such as ? and : from their paths here."""
 
 
 class Controls:
@@ -58,6 +60,7 @@ class Controls:
                         height=130,
                         elem_id="mw-upload",
                     )
+                    names = gr.JSON(visible=False)
                     bundled = gr.Button("Use the sample clip", size="sm", elem_id="mw-bundled")
                 with gr.Column(min_width=260):
                     self.film = gr.HTML(**self._player(start), elem_id="mw-film", js_on_load=html.script("player.js"))
@@ -101,7 +104,7 @@ class Controls:
             context.changed,
         ]
         upload: dict[str, Any] = {"concurrency_id": UPLOAD, "concurrency_limit": 4, "show_progress_on": self.film}
-        self.files.upload(self.upload, self.files, [self.files, *self.shown], **upload)
+        self.files.upload(self.upload, [self.files, names], [self.files, *self.shown], js=WITH_ORIGINAL_NAMES, **upload)
         self.trouble.submit(self.refuse_size, None, self.trouble, show_progress="hidden")
         context.loaded.then(_upload_gone, last_upload, self.trouble, js=TAKE_LAST_UPLOAD, show_progress="hidden")
         bundled.click(self.go_back, None, self.shown, show_progress="hidden")
@@ -116,6 +119,7 @@ class Controls:
     def upload(
         self,
         paths: list[str] | None,
+        names: list[str],
         request: gr.Request,
         progress: gr.Progress = gr.Progress(),  # noqa: B008
     ) -> tuple[Any, ...]:
@@ -123,7 +127,7 @@ class Controls:
         session = self.context.session(request)
         try:
             with session.work(UPLOAD) as work:
-                session.open_uploaded(paths or [], work.watched(steps(progress)))
+                session.open_uploaded(paths or [], work.watched(steps(progress)), [*map(str, names)])
         except StoppedError:
             return None, *(gr.skip() for _ in self.shown)
         except html.FAILURES as error:

@@ -102,9 +102,9 @@ def flow(session: Session, progress: Progress, estimator: str, occlusion: bool, 
             files = {"Video": video}
         files[f"Flow array {result.flow.shape}"] = result.save(folder / "flow.npy")
     if estimator == COARSE:
-        return _result(
-            model.name, f"{words} No command computes this for a whole clip.", body, files, [], settings.purpose
-        )
+        patch_size = model.net.config.patch_size * min(frames.size) / figures.INPUT_SIDE
+        words += f" Each patch of {patch_size:.0f} pixels has one vector. No command computes this for a whole clip."
+        return _result(model.name, words, body, files, [], settings.purpose)
     lines = replace(settings, model="dis" if estimator == DIS else model.name).command("flow", bidirectional=occlusion)
     return _result(DIS if estimator == DIS else model.name, words, body, files, lines, settings.purpose)
 
@@ -261,8 +261,8 @@ def correspondence(session: Session, progress: Progress) -> str:
     (answer,) = query.answers
     right, down = map(round, answer.displacement)
     caption = (
-        f"Frame {target}, level {level}: it moved {right:+d}, {down:+d} px, to {x + right}, {y + down} (ring); "
-        f"confidence {answer.confidence:.2f}"
+        f"Frame {target}, level {level}: it moved {right:+d}, {down:+d} px, to {x + right}, {y + down} (ring), "
+        f"rounded to patches of {query.patch_size:.0f} pixels; confidence {answer.confidence:.2f}"
     )
 
     # The plot's first panel is the start frame, which the page shows elsewhere.
@@ -282,7 +282,7 @@ def correspondence(session: Session, progress: Progress) -> str:
         f"The colour shows the response ({quantity or measured_by}), from grey for 0 to the brightest for "
         f"{answer.score:.2f}. "
     )
-    words += "The confidence is 1 if the peak leads back to your patch. "
+    words += "The confidence is 1 if the peak leads back to your patch. For finer motion, use optical flow. "
     words += figures.synthetic_note(model.name)
     numbers = f"{settings.start},{target}" if isinstance(settings.clip, VideoClip) else None
     lines = settings.command("perturb", pair=numbers, at=f"{x},{y}", level=level, size=figures.INPUT_SIDE)
@@ -297,10 +297,9 @@ def features(session: Session, progress: Progress, count: float, length: float =
     with session.uploads.result_folder("features") as folder:
         rows = figures.features(model.net, settings.clip, settings.numbers(length), int(count), progress)
         image = _save(stacked([strip(row) for row in rows]), folder / "features.png")
-    panels = [panel for row in rows for panel in row]
     lines = settings.command("pca", size=figures.INPUT_SIDE)
     words = figures.synthetic_note(model.name)
-    return _result(model.name, words, html.grid(panels), {"Image": image}, lines, settings.purpose)
+    return _result(model.name, words, html.pairs(rows), {"Image": image}, lines, settings.purpose)
 
 
 def segmentation(

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from midway_hub._utils.console import stop_signals
 from midway_hub._utils.plugins import how_to_install
 from midway_hub._utils.progress import Progress, no_progress
+from midway_hub._utils.warnings import log_warnings_once
 from midway_hub.app.clips import Limits
 from midway_hub.app.html import script
 from midway_hub.app.session import Models, PageOptions
@@ -73,6 +74,7 @@ def serve(
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="midway-hub-app-")))
         stack.enter_context(_environment(GRADIO_TEMP_DIR=str(folder / "transfers"), GRADIO_ANALYTICS_ENABLED="False"))
+        stack.enter_context(log_warnings_once())  # a clip warns whenever it is opened, which every result does
         stopped = stack.enter_context(stop_signals())
         from midway_hub.app.access import Access
         from midway_hub.app.page import build_page

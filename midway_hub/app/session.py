@@ -259,10 +259,10 @@ class Session:
             self._open(clip, clip.path)
             self.uploads.clear()
 
-    def open_uploaded(self, files: Sequence[str | Path], progress: Progress) -> None:
+    def open_uploaded(self, files: Sequence[str | Path], progress: Progress, names: Sequence[str] = ()) -> None:
         """Open uploaded files and delete earlier ones; on an error, see `Uploads.take`, nothing changes."""
         with self._opening:
-            clip, film = self.uploads.take(files, progress)
+            clip, film = self.uploads.take(files, progress, names)
             try:
                 if isinstance(clip, VideoClip):
                     clip.moment = choose_moment(self.model.net, clip)

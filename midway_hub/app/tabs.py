@@ -247,7 +247,14 @@ def _segmentation(context: Context, tab: gr.Tab, first: Model) -> None:
         model = context.session(request).model
         known = model.class_names
         kept = [name for name in names if name in known]
-        return gr.Radio(visible=model.has_groups), gr.Dropdown(known, value=kept)
+        dropped = _lacking_note(model, [name for name in names if name not in known])
+        return gr.Radio(visible=model.has_groups), gr.Dropdown(known, value=kept, multiselect=True), dropped
+
+    def check_typed(request: gr.Request, event: gr.KeyUpData) -> str:
+        """Explain an empty list of choices. The list offers the names that contain the typed text."""
+        model = context.session(request).model
+        is_offered = any(event.input_value.lower() in name.lower() for name in model.class_names)
+        return _lacking_note(model, [] if is_offered or not event.input_value else [event.input_value])
 
     gr.Markdown("**Semantic segmentation** of the start frame: the class of every pixel.")
     with gr.Row():
@@ -258,6 +265,8 @@ def _segmentation(context: Context, tab: gr.Tab, first: Model) -> None:
             first.class_names, value=[], multiselect=True, label="Only these", elem_id="mw-classes", min_width=260
         )
         opacity = clamped(gr.Slider(0, 1, value=0.6, step=0.1, buttons=[], label="Overlay opacity", min_width=260))
+    lacking = gr.HTML(elem_id="mw-lacking")
+    names.key_up(check_typed, None, lacking, show_progress="hidden", trigger_mode="always_last")
 
     # Gradio refuses a value that is not among the choices, as those of the previous model are for a moment.
     chosen = gr.State([])
@@ -265,7 +274,13 @@ def _segmentation(context: Context, tab: gr.Tab, first: Model) -> None:
         lambda names: names, names, chosen, preprocess=False, show_progress="hidden", trigger_mode="always_last"
     )
     context.result(tab, "segmentation", results.segmentation, [opacity, detail, chosen])
-    context.changed.change(adapt, chosen, [detail, names], show_progress="hidden")
+    context.changed.change(adapt, chosen, [detail, names, lacking], show_progress="hidden")
+
+
+def _lacking_note(model: Model, names: Sequence[str]) -> str:
+    """Return a note that a model does not have these classes, if there are any."""
+    quoted = " or ".join(f"“{name}”" for name in names)
+    return html.note(f"{model.name} has no class {quoted}.", "warn") if names else ""
 
 
 def _picker(

@@ -5,7 +5,7 @@ import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 
-from midway_hub._utils.warnings import collect_warnings, warn_user
+from midway_hub._utils.warnings import collect_warnings, log_warnings_once, warn_user
 
 logger = logging.getLogger("midway_hub")
 
@@ -19,6 +19,19 @@ def test_warnings_are_collected_once_and_still_logged(caplog):
     logger.warning("too late")
     assert messages == ["frame 3 is blank"]
     assert caplog.messages.count("frame 3 is blank") == 2
+
+
+def test_a_warning_that_is_logged_once_is_collected_again(caplog):
+    first, second = [], []
+    with log_warnings_once():
+        for messages in (first, second):
+            with collect_warnings(messages):
+                logger.warning("%s is cut off", "a.mp4")
+                logger.warning("%s is cut off", "b.mp4")
+    assert first == second == caplog.messages == ["a.mp4 is cut off", "b.mp4 is cut off"]
+
+    logger.warning("a.mp4 is cut off")
+    assert len(caplog.messages) == 3
 
 
 def test_a_warning_that_python_shows_once_is_collected_again():

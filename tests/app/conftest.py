@@ -131,9 +131,11 @@ def app(built_page, request):
         )
         return event.fn({component: component.value for component in event.inputs}, gr.Request(session_hash=user))
 
-    def trigger(element, *values):
+    def trigger(element, *values, names=()):
         """Call the handler of an element as that user, and return its outputs by element."""
         event = event_of(element)
+        if element == "mw-upload":  # the browser adds the names
+            values = (*values, names)
         outputs = event.fn(*values, gr.Request(session_hash=user))
         outputs = outputs if event.outputs else ()
         return {component.elem_id: output for component, output in zip(event.outputs, outputs, strict=True)}

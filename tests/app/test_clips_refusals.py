@@ -7,14 +7,17 @@ import subprocess
 from html import unescape
 from unittest.mock import Mock
 
+import av
+import numpy as np
 import pytest
 from commands import run_cli
 from video_clips import numbers_of, write_clip
 
 from midway_hub import open_video
 from midway_hub._utils.progress import no_progress
+from midway_hub._utils.warnings import log_warnings_once
 from midway_hub.app import pickers, server
-from midway_hub.app.clips import UNREADABLE_ADVICE, DamagedVideoError, Limits, Uploads, VideoClip
+from midway_hub.app.clips import INDEX_ADVICE, DamagedVideoError, Limits, Uploads, VideoClip
 from midway_hub.app.session import Session
 from midway_hub.media.video import VideoError
 
@@ -69,8 +72,43 @@ def test_only_finite_limits_are_listed():
 def test_interrupted_recording_gets_advice(uploads, tmp_path):
     path = write_clip(tmp_path / "interrupted.mp4", 10)
     path.write_bytes(path.read_bytes().partition(b"moov")[0][:-4])
-    with pytest.raises(VideoError, match=rf"^interrupted\.mp4: .*{re.escape(UNREADABLE_ADVICE)}"):
+    with pytest.raises(VideoError, match=rf"^interrupted\.mp4: .*{re.escape(INDEX_ADVICE)}"):
         uploads.take([path], no_progress)
+
+
+def write_sound(path, codec):
+    with av.open(str(path), "w") as container:
+        stream = container.add_stream(codec, rate=8000, layout="mono")
+        sound = av.AudioFrame.from_ndarray(np.zeros((1, 8000), np.float32), "fltp", "mono")
+        sound.sample_rate = 8000
+        container.mux([*stream.encode(sound), *stream.encode()])
+
+
+@pytest.mark.parametrize(
+    ("name", "write", "cause"),
+    [
+        ("empty.mp4", lambda path: path.touch(), "0 bytes"),
+        ("sound.wav", lambda path: write_sound(path, "pcm_s16le"), "no video stream"),
+        ("sound.mp4", lambda path: write_sound(path, "aac"), "no video stream"),
+        ("page.mp4", lambda path: path.write_bytes(b"<html>Not found</html>"), "not a video"),
+        ("paper.pdf", lambda path: path.write_bytes(b"%PDF-1.7"), "not a video"),
+    ],
+)
+def test_other_files_get_only_the_cause(uploads, tmp_path, name, write, cause):
+    write(tmp_path / name)
+    with pytest.raises(VideoError, match=rf"^{name}: .*{cause}") as raised:
+        uploads.take([tmp_path / name], no_progress)
+    assert INDEX_ADVICE not in str(raised.value)
+
+
+@pytest.mark.parametrize("name", ["cut.mp4", "cut.mov"])
+def test_truncated_upload_is_logged_once(session, video, caplog, name):
+    file = video(name, count=40)
+    file.write_bytes(file.read_bytes()[: file.stat().st_size * 9 // 10])
+    with log_warnings_once():
+        session.open_uploaded([file], no_progress)
+        pickers.draw_query(session)
+    assert len(caplog.messages) == 1
 
 
 def repair_of(session, upload):

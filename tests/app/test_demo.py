@@ -166,3 +166,12 @@ def test_where_there_is_no_heat_the_frame_shows_in_grey():
 def test_features_of_one_frame_are_refused(tmp_path):
     with pytest.raises(ValueError, match=r"frames.*at least 2.*got 1"):
         run_demo(out=tmp_path, frames=1)
+
+
+@pytest.mark.slow
+def test_truncated_video_warns_once(video, tmp_path, monkeypatch, caplog):
+    shrink_demo(monkeypatch)
+    file = video("cut.mp4", count=40)
+    file.write_bytes(file.read_bytes()[: file.stat().st_size * 9 // 10])
+    run_demo(file, out=tmp_path / "demo", model="midway_pico_flow_v3", frames=2, offline=True)
+    assert caplog.text.count("only the first") == 1

@@ -1,5 +1,7 @@
 """What the page's handlers say about the clip: its start frame's time, and uploads that are gone or refused."""
 
+import shlex
+from html import escape
 from types import SimpleNamespace
 
 import pytest
@@ -61,3 +63,42 @@ def test_levels_are_those_of_the_model(app):
 
     app.sessions.of(app.user).use(Model("encoder", make_minimal_net(dynamics=False)))
     assert not app.handler("adapt_levels")(gr.Request(session_hash=app.user)).visible
+
+
+@pytest.mark.parametrize("name", ['Why? 10:30 "take".mp4', "$5 {cut}!.mp4", "a\\1|*.mp4"])
+def test_commands_have_the_original_name(app, video, name):
+    app.trigger("mw-upload", [video("stripped.mp4", count=2)], names=[name])
+    (line,) = app.sessions.of(app.user).snapshot()[0].command("flow")
+    assert shlex.split(line)[2] == name
+
+
+def test_images_and_errors_have_the_original_names(app, picture, tmp_path):
+    app.trigger("mw-upload", [picture("a.png"), picture("b.png")], names=["a?.png", "b:.png"])
+    assert app.sessions.of(app.user).clip.files == ["a?.png", "b:.png"]
+    (tmp_path / "empty.mp4").touch()
+    assert (
+        "&lt;empty&gt;.mp4: " in app.trigger("mw-upload", [tmp_path / "empty.mp4"], names=["<empty>.mp4"])["mw-trouble"]
+    )
+
+
+@pytest.fixture
+def with_classes(app):
+    head = {"classes": ("road", "Teddy Bear"), "palette": [(0, 0, 0)] * 2}
+    app.sessions.of(app.user).use(Model("mine", make_minimal_net(segmentation_head=head)))
+    return app
+
+
+@pytest.mark.parametrize(
+    ("typed", "is_lacking"), [("rabbit", True), ("road, bear", True), ("<b>", True), ("bEAR", False), ("", False)]
+)
+def test_typed_class_that_the_model_lacks_is_named(with_classes, typed, is_lacking):
+    event = gr.KeyUpData(None, {"key": "Enter", "input_value": typed})
+    note = with_classes.handler("check_typed")(gr.Request(session_hash=with_classes.user), event)
+    assert (f"“{escape(typed)}”" in note) if is_lacking else note == ""
+
+
+def test_chosen_class_that_the_next_model_lacks_is_named(with_classes):
+    _, names, note = with_classes.handler("adapt")(["road", "sky"], gr.Request(session_hash=with_classes.user))
+    assert names.value == ["road"]
+    assert "“sky”" in note
+    assert "road" not in note

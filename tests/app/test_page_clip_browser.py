@@ -2,15 +2,18 @@
 
 import base64
 import io
+import shlex
 from importlib.util import find_spec
 
 import numpy as np
 import pytest
+from app_frames import textures
 from PIL import Image
 from served_page import CHROMIUM, FLAGS, serving
 from tiny_networks import make_deep_net, make_minimal_net
 from video_clips import number_of, write_clip
 
+from midway_hub.media.video.writer import write_video
 from midway_hub.registry import TOY_MODEL
 
 playwright = pytest.importorskip("playwright.sync_api", reason="driving a browser needs playwright")
@@ -155,3 +158,81 @@ def test_repair_command_is_copied(page, damaged_video):
     field = page.locator("#mw-other input, #mw-other textarea")
     field.press("ControlOrMeta+V")
     assert field.input_value() == "ffmpeg -i './my clip.mp4' './my clip_repaired.mp4'"
+
+
+@pytest.mark.parametrize("name", ['Why? 10:30 "take".mp4', "<b>${1+1}{{2}}`é`.mp4"])
+def test_command_names_the_users_file(page, video, tmp_path, name):
+    content = video(count=2).read_bytes()
+    upload(page, {"name": name, "mimeType": "video/mp4", "buffer": content})
+    says(page, "#mw-film", f"{name}: 2 frames")
+    page.get_by_role("tab", name="Features").click()
+    says(page, "#mw-features", "midway-hub pca")
+    assert shlex.split(page.inner_text("#mw-features code"))[2] == name
+    page.screenshot(path=tmp_path / "name.png", full_page=True)
+
+
+def test_correspondence_of_4k_says_that_it_is_rounded(page, tmp_path):
+    scene = Image.fromarray(textures([0], (96, 170))[0]).resize((4000, 2224))
+    frames = [np.asarray(scene.crop((x, y, x + 3840, y + 2160))) for x, y in ((160, 64), (0, 0))]
+    write_video(tmp_path / "4k.mp4", frames, fps=10, crf=35)
+    upload(page, tmp_path / "4k.mp4")
+    says(page, "#mw-film", "3840×2160")
+    page.get_by_role("tab", name="Correspondence").click()
+    says(page, "#mw-correspondence figcaption", "rounded to patches of 154 pixels")  # 16 of 224 rows
+    page.screenshot(path=tmp_path / "rounded.png", full_page=True)
+
+
+def test_unknown_class_is_named(page, tmp_path):
+    net = make_minimal_net(segmentation_head={"classes": ("road", "tree"), "palette": [(0, 0, 0)] * 2})
+    load(page, net, tmp_path / "mine")
+    says(page, "#mw-segmentation", "--opacity")
+    field = page.get_by_label("Only these")
+    field.press_sequentially("rabbit", delay=30)
+    field.press("Enter")
+    page.wait_for_timeout(1500)  # for the answer to Enter
+    says(page, "#mw-lacking", "has no class “rabbit”")
+    page.screenshot(path=tmp_path / "rabbit.png", full_page=True)
+
+    field.fill("")
+    field.press_sequentially("tree", delay=30)
+    field.press("Enter")
+    says(page, "#mw-segmentation", "--classes tree")
+    playwright.expect(page.locator("#mw-lacking .mw-note")).to_have_count(0)
+
+
+def test_frames_stay_beside_their_features(page, tmp_path):
+    page.get_by_role("tab", name="Features").click()
+    page.wait_for_selector("#mw-features img")
+    for width in (1280, 1152, 1000, 700, 390):
+        page.set_viewport_size({"width": width, "height": 900})
+        tops = page.locator("#mw-features img").evaluate_all("all => all.map(each => each.getBoundingClientRect().y)")
+        assert tops[::2] == tops[1::2]
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+        page.screenshot(path=tmp_path / f"features_{width}.png", full_page=True)
+
+
+def test_flow_of_a_small_clip_has_a_colour_wheel(page, tmp_path):
+    write_video(tmp_path / "small.mp4", textures([0, 4, 8], (180, 320)), fps=10)
+    upload(page, tmp_path / "small.mp4")
+    says(page, "#mw-film", "320×180")
+    page.get_by_role("tab", name="Flow").click()
+    page.wait_for_function("document.querySelector('#mw-flow video')?.currentTime > 0")
+    assert page.locator("#mw-flow video").evaluate("video => video.videoWidth") == 2 * 640 + 108
+    page.screenshot(path=tmp_path / "wheel.png", full_page=True)
+
+
+def test_unusable_uploads_say_only_their_cause_and_warn_once(capfd, open_page, video, tmp_path):
+    cut = video("cut.mp4", count=40)
+    cut.write_bytes(cut.read_bytes()[: cut.stat().st_size * 9 // 10])
+    (tmp_path / "empty.mp4").touch()
+    (tmp_path / "server").mkdir()
+    with serving(tmp_path / "server", "app", "--model", TOY_MODEL) as (address, _), open_page() as page:
+        page.goto(address)
+        page.get_by_role("tab", name="Features").click()
+        upload(page, tmp_path / "empty.mp4")
+        says(page, "#mw-trouble", "empty.mp4: the file is empty")
+        assert "untrunc" not in page.inner_text("#mw-trouble")
+        upload(page, cut)
+        says(page, "#mw-warning", "only the first")
+        says(page, "#mw-features", "cut.mp4")
+    assert capfd.readouterr().err.count("only the first") == 1

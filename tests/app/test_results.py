@@ -19,6 +19,7 @@ from midway_hub.app import figures, results, selection
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.session import Model, Session, TabState
 from midway_hub.app.work import StoppedError, stoppable
+from midway_hub.media.flow import flow_wheel
 from midway_hub.media.labels import read_label_map
 from midway_hub.registry import TOY_MODEL
 from midway_hub.tracking.points.tracks import Tracks
@@ -61,9 +62,21 @@ def test_occlusions_are_marked_in_red(pico):
     (plain,), _ = figures.draw_flow(replace(result, occluded=None))
     (marked,), _ = figures.draw_flow(result)
     assert hidden[0, :, :8].mean() > 0.9  # what leaves the frame on the left
-    red = (marked[:, :128] == (255, 60, 60)).all(axis=2)
+    red = (marked[:, :384] == (255, 60, 60)).all(axis=2)  # the frame, three times as large
+    assert np.array_equal(red[::3, ::3], hidden[0])
     assert 0 < red.mean() < 0.5
-    assert np.array_equal(plain[:, :128][~red], marked[:, :128][~red])
+    assert np.array_equal(plain[:, :384][~red], marked[:, :384][~red])
+
+
+@pytest.mark.parametrize(("size", "zoom"), [((320, 180), 2), ((96, 64), 4), ((120, 212), 2), ((320, 240), 1)])
+def test_flow_of_any_size_has_a_colour_wheel(pico, size, zoom):
+    width, height = size
+    result = mh.flow([Image.fromarray(frame) for frame in make_frames(2, size)], model=pico, size=64)
+    (image,), words = figures.draw_flow(replace(result, flow=np.full_like(result.flow, (3, 0))))
+    wheel = np.asarray(flow_wheel(3, size=round(0.3 * zoom * min(size))))
+    top = (zoom * height - len(wheel)) // 2
+    assert np.array_equal(image[top : top + len(wheel), 2 * zoom * width :], wheel)
+    assert f"3 px of motion or more, at {width}×{height}" in words
 
 
 def test_flow_without_a_head_names_models_that_have_one_and_is_read_off_the_correspondence(session, tiny_net):
@@ -127,6 +140,15 @@ def test_correspondence_uses_the_clips_pixels(session, monkeypatch):
     )
     assert query == pytest.approx(np.multiply(SIZE, (0.9, 0.8)), abs=8)
     assert (at.tolist(), peak.tolist()) == (query.tolist(), (query + moved).tolist())
+
+
+@pytest.mark.parametrize(("size", "patch"), [((96, 64), 16), ((480, 320), 80), ((160, 240), 40)])
+def test_results_on_patches_name_their_size(session, tiny_net, picture, size, patch):
+    session.use(Model("/some/folder", tiny_net))  # patches of 16 pixels, in inputs of 64
+    session.open_uploaded([picture("a.png", size), picture("b.png", size)], no_progress)
+    (caption,) = re.findall(r"<figcaption[^>]*>([^<]*)", results.correspondence(session, no_progress))
+    assert f"rounded to patches of {patch} pixels" in caption
+    assert f"patch of {patch} pixels" in results.flow(session, no_progress, results.COARSE, False)
 
 
 def test_features_cover_the_number_of_frames(with_heads):

@@ -42,6 +42,12 @@ class Query:
     box: tuple[float, float, float, float]  # left, top, right and bottom of the patch there, in pixels
     answers: tuple[Response, ...]  # A response per level that was asked, coarse to fine
 
+    @property
+    def patch_size(self) -> float:
+        """The side of a patch in pixels of the source frame. Peaks and displacements are rounded to whole patches."""
+        left, top, right, bottom = self.box
+        return (right - left + bottom - top) / 2
+
     def facts(self) -> dict[str, Any]:
         """Return what the command prints of it."""
         levels = [
@@ -128,7 +134,7 @@ def query_panels(
     """Return captioned images: a query's patch in the frame `source`, then the heatmap of every level up to `top`."""
     x, y = query.at
     panels = [(f"{source}: query at {x:g}, {y:g}", drawing.mark_box(frames[0], query.box))]
-    radius = (query.box[2] - query.box[0] + query.box[3] - query.box[1]) / 3
+    radius = 2 * query.patch_size / 3
     for answer in query.answers:
         response = drawing.mark_ring(drawing.overlay_heat(frames[1], answer.heatmap, top=top), answer.peak, radius)
         moved = "moved {:+.0f}, {:+.0f} px".format(*answer.displacement)
@@ -146,6 +152,7 @@ def perturbation_picture(
     ]
     text = [
         f"Response in {names[1]} ({how}); the ring is at the peak.",
+        f"Motion is rounded to patches of {queries[0].patch_size:.0f} pixels.",
         "Confidence: 1 if the response to the peak leads back to the patch, 0.37 if it misses by a patch.",
     ]
     return drawing.captioned_sheet(drawing.stacked(rows), text, legend=drawing.scale_bar(f"{top:.2f}"))
