@@ -243,8 +243,12 @@ def features(
     training, and midway_hub.load_features(FOLDER) as one table. Run the command again to resume: finished files are
     skipped. Under torchrun or srun, the inputs are split between the processes.
 
+    A folder of numbered frames is one clip if a list names it, or if an option concerns time: --motion, --every,
+    --sample-fps, --frame-rate, --start or --end. Otherwise its frames are single images.
+
     Examples:
       midway-hub features clip.mp4
+      midway-hub features frames/ --frame-rate 30
       midway-hub features videos/ --motion --every 10 --gap 2
       midway-hub features videos/ --motion --sample-fps 5 --size 224x224
       midway-hub features photos/ --table photos.csv

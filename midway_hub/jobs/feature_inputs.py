@@ -11,6 +11,7 @@ from midway_hub.jobs.lerobot import INFO
 from midway_hub.media.clip import Reading
 from midway_hub.media.clip_lists import is_clip_list
 from midway_hub.media.download_cache import is_download
+from midway_hub.media.inputs import warn_of_unused_options
 from midway_hub.media.sources import FILES, MOTION, Accepted, Inputs, Source, Sources, as_paths, find_clips
 from midway_hub.media.splits import splits_of_folders
 
@@ -35,10 +36,8 @@ def find_inputs(inputs: Inputs, reading: Reading, *, motion: bool) -> Sources:
     if sources.items[0].kind != "pair":
         _check_merged_folders(as_paths(inputs), sources.items)
 
-    clips = [source for source in sources.items if source.kind == "video"]
-    if reading.concerns_time and not clips:
-        logger.warning("the options that select frames have no effect, since all inputs are single images")
-    if not motion and (folders := {source.paths[0] for source in clips if source.paths[0].is_dir()}):
+    warn_of_unused_options(sources.items, reading)
+    if not motion and (folders := {source.paths[0] for source in sources.items if source.paths[0].is_dir()}):
         logger.warning("folders of frames that are read as clips: %d, such as %s", len(folders), min(folders))
     return sources
 

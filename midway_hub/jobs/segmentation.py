@@ -27,7 +27,7 @@ from midway_hub.jobs.records import LOOK, read_record
 from midway_hub.jobs.runner import run_job
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.identity import InputFiles
-from midway_hub.media.inputs import open_source, with_shared_scales
+from midway_hub.media.inputs import open_source, warn_of_unused_options, with_shared_scales
 from midway_hub.media.outputs import resumable_folder
 from midway_hub.media.sources import Source
 from midway_hub.migrations.result_folders import ignores_processor_size, upgrade_request
@@ -82,6 +82,7 @@ def run_segmentation_job(
         net = copy.copy(net)
         net.image_processor = net.image_processor.with_short_side(None)
     keyframes = keyframe_interval(net, keyframes, every=reading.every, sample_fps=reading.sample_fps)
+    warn_of_unused_options(sources, reading)
     job = LabelJob(
         net=net,
         sources=sources,

@@ -71,7 +71,7 @@ class Reading:
         for name in ("sample_fps", "frame_rate"):
             if (rate := getattr(self, name)) is None:
                 continue
-            if isinstance(rate, bool) or not isinstance(rate, Real) or not MIN_FPS <= rate <= MAX_FPS:
+            if isinstance(rate, bool) or not isinstance(rate, Real) or not MIN_FPS <= float(rate) <= MAX_FPS:
                 raise ValueError(
                     f"{name} (--{name.replace('_', '-')}) must be a number from {MIN_FPS:f} to {MAX_FPS:,}, "
                     f"got {rate!r}"

@@ -159,6 +159,15 @@ def check_times(sources: Iterable[Source], reading: Reading, option: str = "") -
             raise missing_rate(source, option or PART)
 
 
+def warn_of_unused_options(sources: Iterable[Source], reading: Reading) -> None:
+    """Warn if options concern time, although a job has no clip and reads each image by itself."""
+    if reading.concerns_time and not any(source.kind == "video" for source in sources):
+        logger.warning(
+            "--every, --sample-fps, --frame-rate, --start and --end have no effect, since the inputs are read as "
+            "single images"
+        )
+
+
 def with_shared_scales(sources: Sequence[Source], reading: Reading) -> tuple[Source, ...]:
     """Give the deep images of each folder one `scale` if they are numbered frames, as `open_clip` does."""
     folders = defaultdict(list)

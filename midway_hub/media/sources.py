@@ -4,7 +4,7 @@ import logging
 import os
 import sys
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
 from typing import Literal
@@ -106,7 +106,7 @@ class Sources:
     as_listed: tuple[Source, ...] = ()  # the items as often as the inputs name them
 
 
-def find_clips(inputs: Inputs, kinds: Collection[Accepted] = FILES) -> Sources:
+def find_clips(inputs: Inputs, kinds: Sequence[Accepted] = FILES) -> Sources:
     """Find images and clips.
 
     Each source is named after its path relative to the folder or list through which it was found. Files that a list
@@ -166,7 +166,7 @@ def training_sources(sources: Sequence[Source], name: object) -> list[Source]:
     return without_held_out(sources, splits, name)
 
 
-def find_in_folder(folder: Path, kinds: Collection[Accepted]) -> tuple[list[Source], list[Path]]:
+def find_in_folder(folder: Path, kinds: Sequence[Accepted]) -> tuple[list[Source], list[Path]]:
     """Find the sources below a folder.
 
     Args:
@@ -208,7 +208,7 @@ def find_in_folder(folder: Path, kinds: Collection[Accepted]) -> tuple[list[Sour
     return found, others
 
 
-def _frames_in(folder: Path, kinds: Collection[Accepted]) -> list[Path]:
+def _frames_in(folder: Path, kinds: Sequence[Accepted]) -> list[Path]:
     """Return the frames of the clip in a folder, if any. Where single images are accepted, frames must be numbered."""
     try:
         frames = select_frames(folder)
@@ -244,7 +244,7 @@ def missing_file(path: Path, *, where: str = "") -> FileNotFoundError:
     return FileNotFoundError(redact_urls(f"{where}there is no file {path}; {advice}"))
 
 
-def _file_source(path: Path, name: str, kinds: Collection[Accepted], *, where: str = "") -> Source:
+def _file_source(path: Path, name: str, kinds: Sequence[Accepted], *, where: str = "") -> Source:
     """Return a file as a source, or refuse one that is missing or of another kind; `where` begins the error."""
     if not path.exists():
         raise missing_file(path, where=where)
@@ -272,7 +272,7 @@ def _find_pair(paths: Sequence[Path], command: str) -> tuple[Path, Path] | None:
     return first, second
 
 
-def _in_list(listing: Path, kinds: Collection[Accepted]) -> tuple[list[Source], int]:
+def _in_list(listing: Path, kinds: Sequence[Accepted]) -> tuple[list[Source], int]:
     """Find the files in a list, and how many of its lines are comments."""
     lines, comments = read_clip_list(listing, give_up="missing" not in kinds)
     may_be_missing = "missing" in kinds and any((listing.parent / line.path).exists() for line in lines)
@@ -368,7 +368,7 @@ def _without_collisions(items: Iterable[Source]) -> tuple[Source, ...]:
     return tuple(kept.values())
 
 
-def _usual_suffixes(kinds: Collection[Accepted]) -> str:
+def _usual_suffixes(kinds: Sequence[Accepted]) -> str:
     usual = [
         *(finding.IMAGE_SUFFIXES[:SHOWN_SUFFIXES] if "image" in kinds else ()),
         *(finding.VIDEO_SUFFIXES[:SHOWN_SUFFIXES] if "video" in kinds else ()),
@@ -376,5 +376,5 @@ def _usual_suffixes(kinds: Collection[Accepted]) -> str:
     return f"{' '.join(usual)}, ..."
 
 
-def _wanted(kinds: Collection[Accepted]) -> str:
+def _wanted(kinds: Sequence[Accepted]) -> str:
     return " or ".join(f"{kind}s" for kind in FILES if kind in kinds)

@@ -163,6 +163,17 @@ def test_parts_follow_the_rate(extract):
     assert read_metadata("out/a@0.2-0.3.safetensors")["frame_rate"] == "30.0"
 
 
+@pytest.mark.whole
+@pytest.mark.parametrize("command", ["flow", "segment"])
+def test_folder_that_assumed_24_resumes(command):
+    write_frames("a", 3)
+    first, *others = map(Image.open, sorted(Path("a").iterdir()))
+    first.save("stack.tif", save_all=True, append_images=others)
+    words = [command, "stack.tif", "-o", "out", "-m", "midway_pico", "--size", 32]
+    assert "--frame-rate 24" in " ".join(run_cli(*words, "--sample-fps", 12).stderr.split())
+    assert [run_cli(*words, *rate).exit_code for rate in ([], ["--frame-rate", 24], ["--frame-rate", 30])] == [0, 0, 1]
+
+
 SECONDS = {
     "features": lambda net: extract_features(net, "data", "out", sample_fps=5),
     "parts of features": lambda net: extract_features(net, "parts.csv", "out"),

@@ -207,3 +207,9 @@ def test_deep_frames_share_their_scale(tmp_path, net):
     run_segmentation_job(net, *job, labels_out=tmp_path / "maps")
     expected = mh.segment(frames, model=net, progress=False).labels[0]
     assert (np.asarray(Image.open(tmp_path / "maps/0.png")) == expected).mean() > 0.99
+
+
+def test_unused_selection_is_mentioned(net, tree, tmp_path, caplog):
+    job = (find_clips(tree / "b.png").items, tmp_path / "out", SegmentOptions(32), Reading(sample_fps=5))
+    assert run_segmentation_job(net, *job).done
+    assert "--sample-fps" in caplog.text
