@@ -1,7 +1,9 @@
 """The `segment`, `propagate` and `segment-motion` commands."""
 
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
@@ -20,6 +22,7 @@ from midway_hub.registry import (
 
 if TYPE_CHECKING:
     from midway_hub.inference.masks.outputs import MaskOutputs
+    from midway_hub.media.sources import Source
 
 CLASSES_PANEL = "Your own classes"
 
@@ -184,6 +187,8 @@ def segment(
         outputs.check([*inputs, *files, *model_files(model, head)], [out, labels])
         if examples is not None:
             check_not_examples(examples, [out, outputs.cutout, *outputs.tracks])
+    elif examples is not None and overwrite:  # otherwise the job refuses such files, or moves them aside
+        check_not_examples(examples, [*_output_images(sources, filter(None, (path, labels)))])
 
     # Load the model, and give it the user's classes.
     stored = None
@@ -228,6 +233,13 @@ def segment(
         else:
             facts = write_label_image(results, clip.files, out, **output)
     show({**used, **facts, **outputs.facts()}, as_json=as_json)
+
+
+def _output_images(sources: Iterable[Source], folders: Iterable[Path]) -> Iterator[Path]:
+    """Yield the images that `segment` may write to folders: one per image, and a subfolder of them per video."""
+    for folder, source in product(folders, sources):
+        file = folder / source.name
+        yield from [file.with_suffix(".png")] if source.kind == "image" else file.with_suffix("").glob("*.png")
 
 
 def propagate(

@@ -133,7 +133,6 @@ def track(
     """
     from midway_hub.inference.core.file_guards import keeping_user_files, model_files
     from midway_hub.inference.core.models import prepared_for
-    from midway_hub.inference.objects.prompts import split_mask_path
     from midway_hub.inference.points.drawing import TrackStyle
     from midway_hub.inference.points.function import TrackingOptions
     from midway_hub.inference.points.writer import write_tracks
@@ -147,8 +146,7 @@ def track(
         out = default = Path("tracks.mp4")
     if out is not None and out.suffix.lower() in COORDINATE_SUFFIXES:
         raise ValueError(f"-o is the video of the tracks; to write coordinates, use --tracks {out}")
-    masks = (split_mask_path(each)[0] for each in mask or ())
-    inputs = [video, *filter(is_points_file, points or ()), *masks, *model_files(model, features)]
+    inputs = [video, *filter(is_points_file, points or ()), *(mask or ()), *model_files(model, features)]
     if fitted is not None:
         inputs.append(fitted / FIT_RECORD)
     check_places(inputs, (out, tracks))

@@ -1,10 +1,13 @@
-"""No command loses a user's files in or beside its output folder. A new command has to be listed here."""
+"""No command loses its inputs, or a user's files in or beside its outputs. A new command has to be listed here."""
 
+import gzip
 import json
 import os
+import re
 import shutil
 from collections import Counter
 from contextlib import chdir, contextmanager
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -16,12 +19,14 @@ from collage_files import write_materials
 from commands import run_cli, run_training
 from doc_pages import HEIGHT, WIDTH, write_example_datasets, write_example_files
 from huggingface_hub import constants
+from label_exports import LabelledSet, coco, labelme, yolo
+from locations import ROOT
 from panning_scenes import write_scene
 from PIL import Image
 from pyarrow import parquet
 from safetensors.numpy import save_file
 from small_demo import shrink_demo
-from tiny_networks import make_minimal_net
+from tiny_networks import make_minimal_net, make_net_with_heads
 from training_runs import SHALLOW, with_small_golden_outputs
 from typer.main import get_command
 
@@ -30,6 +35,7 @@ from midway_hub.media.flow import write_flow
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
 from midway_hub.training.__main__ import app as training
+from midway_hub.training.comparison import motion_pairs
 from midway_hub.training.data import manifests
 from midway_hub.training.evaluation import objects
 from midway_hub.training.refiner import training as refiner
@@ -99,10 +105,76 @@ WRITERS = {
 }
 """The arguments of each command that writes a folder, and the further options of its reruns."""
 
-WITHOUT_FOLDER = {
-    *("classify", "doctor", "export", "info", "list", "live", "pca", "perturb", "search", "track", "trajectories"),
+HEADS = "-m ./heads --size 32"
+SEGMENT = f"{HEADS} --keyframes 1"
+MASK_OUTPUTS = "-o --cutout --tracks"
+
+FILE_WRITERS = {
+    "classify": {
+        f"clip.mp4 --examples actions {TINY}": "-o --save-classifier",
+        f"clips.csv --examples examples.csv {TINY}": "-o",
+        "frames --classifier actions.safetensors -m ./tiny": "-o",
+    },
+    "convert": {"flow.pickle": "-o", "pickled.npz -o other.npz --overwrite": "-o"},
+    "curate": {"frames_index --keep 1": "-o --preview", "frames_index --keep 1 -o trip.txt": "--preview"},
+    "embed": {f"clip.mp4 {TINY}": "-o", f"clips.csv {TINY}": "-o", f"images.txt {TINY}": "-o"},
+    "export": {"./tiny --size 32x32 --format openvino": "-o", "./tiny --size 32x32 -o encoder.xml": "-o"},
+    "features": {f"clips.csv {TINY} -o out": "-o --table"},
+    "flow": {
+        f"a.png b.png {HEADS} --bidirectional": "-o --preview",
+        f"a.png b.png {HEADS} --bidirectional -o out.flo": "--preview",
+        f"pair.txt {HEADS} --compare dis": "-o",
+        f"frames {HEADS}": "-o",
+    },
+    "live": {"clip.mp4 --headless --points 8,8 -m ./heads --size 64": "-o --tracks"},
+    "motion": {f"clips.csv {TINY} -o out.safetensors": "-o"},
+    "pca": {f"images.txt {TINY}": "-o", f"frames {TINY}": "-o", f"clip.mp4 {TINY}": "-o"},
+    "perturb": {f"{source} --at 8,8 --draws 1 {TINY}": "-o" for source in ("a.png b.png", "frames", "images.txt")},
+    "propagate": {
+        f"frames --mask mask.png@0 {HEADS} --tracker": MASK_OUTPUTS,
+        f"clip.mp4 --end 2 --mask labelme/a.json {SEGMENT} --protocol dino": MASK_OUTPUTS,
+    },
+    "search": {
+        "frames_index --like frames -m ./tiny": "-o",
+        "frames_index --like clip.mp4 --by appearance -m ./tiny": "-o",
+    },
+    "segment": {
+        f"image.txt {SEGMENT}": f"{MASK_OUTPUTS} --labels",
+        f"clip.mp4 --end 2 --head ./head {SEGMENT}": MASK_OUTPUTS,
+        f"frames {SEGMENT} -o out.mp4 --tracks out.json": f"{MASK_OUTPUTS} --labels --images",
+        f"b.png --examples labelled {SEGMENT}": f"{MASK_OUTPUTS} --labels --save-head",
+        **{f"b.png --examples {tool} {SEGMENT}": MASK_OUTPUTS for tool in ("annotated", "labelme", "yolo")},
+    },
+    "segment-motion": {f"frames --flow ./heads {TINY} -o out": "--cutout --tracks"},
+    "track": {
+        f"clip.mp4 --end 2 --points points.csv --features ./tiny {HEADS} --method flow": "-o --tracks",
+        f"frames --mask labelme/a.json {HEADS}": "-o --tracks",
+        "clip.mp4 --from fitted": "-o --tracks",
+    },
+    "train compare": {"./tiny --labels labels": "-o"},
+    "train report": {"run -o out.html": "-o"},
+    "train write-tapvid": {"--dataset world:run/config.yaml --scenes 1 --clip-frames 3 --clip-points 2": "-o"},
+    "trajectories": {f"frames {TINY}": "-o"},
+}
+"""For each command that writes single files, some arguments and the options that then name outputs."""
+
+LISTED_FILES = {
+    "clips.csv": ("clip.mp4",),
+    "examples.csv": ("clip.mp4", "frames"),
+    "frames_index": ("clip.mp4", "frames"),
+    "image.txt": ("a.png",),
+    "images.txt": ("a.png", "b.png"),
+    "index": ("videos",),
+    "pair.txt": ("a.png", "b.png"),
+}
+"""The further inputs that a list, a table or an index names."""
+
+NOT_READ = {Path("fitted/preview.mp4"), Path("run/report.html")}
+"""Earlier outputs inside the folders that commands read. They are replaced if the user names them."""
+
+WITHOUT_OUTPUT = {
+    *("doctor", "info", "list", "train recipes", "train trace", "train walking-tours"),
     *("train bdd100k", "train check-flow", "train check-labels", "train check-pack", "train datasets", "train doctor"),
-    *("train compare", "train recipes", "train report", "train trace", "train walking-tours", "train write-tapvid"),
     *("app", "download", "publish", "verify"),  # they write only to the cache and to temporary folders
 }
 LAUNCHERS = {"evaluate", "pack", "train", "train submit"}
@@ -111,14 +183,20 @@ LAUNCHERS = {"evaluate", "pack", "train", "train submit"}
 USUAL_FOLDERS = ("frames", "features", "flow", "labels", "masks", "videos", "data", "cache", "tmp")
 
 
-def command_names(command, prefix=""):
-    for name, inner in command.commands.items():
-        yield from command_names(inner, f"{prefix}{name} ") if hasattr(inner, "commands") else [prefix + name]
+def commands_below(group, prefix=""):
+    for name, inner in group.commands.items():
+        yield from commands_below(inner, f"{prefix}{name} ") if hasattr(inner, "commands") else [(prefix + name, inner)]
+
+
+OPTIONS = {
+    name: {word for parameter in command.params for word in parameter.opts}
+    for name, command in (*commands_below(get_command(app)), *commands_below(get_command(training), "train "))
+}
 
 
 def test_every_command_is_listed():
-    names = [*command_names(get_command(app)), *command_names(get_command(training), "train ")]
-    assert sorted(names) == sorted([*WRITERS, *WITHOUT_FOLDER, *LAUNCHERS])
+    assert sorted(OPTIONS) == sorted([*WRITERS | FILE_WRITERS, *WITHOUT_OUTPUT, *LAUNCHERS])
+    assert [name for name in WITHOUT_OUTPUT if "--out" in OPTIONS[name]] == []
 
 
 def run(line):
@@ -413,3 +491,142 @@ def test_job_refuses_other_files_or_keeps_them(job, other_inputs, tmp_path):
         if name.parts[0] != "embeddings":  # a cache whose names are hashes
             write_like_another_program(out / name)
     run_and_lose_nothing(job, out)
+
+
+# Inputs as outputs, default names and side files
+
+LINES = [(command, *case) for command, cases in FILE_WRITERS.items() for case in cases.items()]
+LINES += [
+    (command, arguments.replace(" -o OUT/table.parquet", "").replace(" -o OUT", "").replace("OUT/", ""), "-o")
+    for command, (arguments, *_) in WRITERS.items()
+    if command not in ("convert", "curate", "segment", "train resume")
+]
+LINES += [
+    ("convert", "authors.pth", "-o"),
+    ("curate", "index --keep 1 --cut moments", "--cut"),
+    ("segment", f"videos {SEGMENT} --end 2", "-o --labels"),
+    ("segment", f"labelled/images --examples labelled {SEGMENT} -o out", "-o --labels"),
+]
+LINES_WITH_INPUTS = [line for line in LINES if line[0] != "train init" and "--dataset world " not in line[1]]
+QUICK_LINES = ("classify clips.csv", "curate frames_index", "features clips.csv", "trajectories")
+
+
+def cases_of(lines):
+    """Make test cases of command lines. CI runs those of a few quick commands."""
+    for line in lines:
+        name = f"{line[0]} {line[1][:40]}"
+        yield pytest.param(*line, id=name, marks=() if name.startswith(QUICK_LINES) else pytest.mark.slow)
+
+
+@pytest.fixture(scope="module")
+def all_inputs(_inputs):
+    """The folder of `_inputs`, with lists, annotations and stored results."""
+    shutil.copytree("flow/train/images", "frames")
+    texts = {
+        "clips.csv": "path,label\nclip.mp4,walk\n",
+        "examples.csv": "path,label\nclip.mp4,walk\nframes,pan\n",
+        "image.txt": "a.png\n",
+        "images.txt": "a.png\nb.png\n",
+        "pair.txt": "a.png b.png\n",
+        "points.csv": "x,y\n8,8\n",
+        "labelled/classes.txt": "ground\nthing\n",
+    }
+    for name, text in texts.items():
+        Path(name).write_text(text)
+    labels = LabelledSet([Path("a.png")], [np.array(Image.open("mask.png"))], ["ground", "thing"], [(9, 9, 9)] * 2)
+    for folder, export in {"annotated": coco, "labelme": labelme, "yolo": yolo}.items():
+        export(Path(folder), labels)
+    for name in ("flow.pickle", "pickled.npz"):
+        Path(name).write_bytes(gzip.decompress((ROOT / "tests/data/releases/7e08dfe/flow_pair.pickle.gz").read_bytes()))
+
+    net = make_net_with_heads()
+    net.save_pretrained("heads")
+    net.save_head("segmentation", "head")
+    for line in (
+        f"index clip.mp4 frames {TINY} --length 0.2 --step 0.2 --frame-interval 0.05 -o frames_index",
+        f"classify clip.mp4 --examples actions {TINY} --save-classifier actions.safetensors -o classified.csv",
+        "fit-video clip.mp4 --frames 3 --size 32 --steps 2 -o fitted",
+    ):
+        ran = run(line)
+        assert ran.exit_code == 0, ran.output
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("midway_hub.segmentation.fitting.STEPS", 2)
+        patch.setattr(motion_pairs, "TRAIN_PAIRS", 16)
+        patch.setattr(motion_pairs, "TEST_PAIRS", 16)
+        yield Path.cwd()
+
+
+def copy_inputs(arguments, source, target):
+    """Copy the files and folders that some arguments name, directly or through a list, to a new folder."""
+    target.mkdir()
+    words = [word.rpartition("=")[2].removeprefix("world:").partition("@")[0] for word in arguments.split()]
+    names = {*words, *(name for word in words for name in LISTED_FILES.get(word, ()))}
+    for name in names:
+        if (source / name).is_file():
+            (target / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy2(source / name, target / name)
+        elif (source / name).is_dir():
+            shutil.copytree(source / name, target / name, dirs_exist_ok=True)
+    return target
+
+
+def one_of_each_kind(paths):
+    """Return the first of the numbered files or folders of each kind in each folder, and all other paths."""
+    kinds = {(path.parent, re.sub(r"\d+", "", path.name)): path for path in sorted(paths, reverse=True)}
+    return sorted(kinds.values())
+
+
+def lost_files(before, folder):
+    """Return the files that are neither in their place nor among the backups."""
+    after = contents(folder)
+    aside = {(name.name, data) for name, data in after.items() if ".replaced" in str(name)}
+    return [name for name, data in before.items() if after.get(name) != data and (name.name, data) not in aside]
+
+
+@pytest.mark.whole
+@pytest.mark.parametrize(("command", "arguments", "outputs"), [*cases_of(LINES_WITH_INPUTS)])
+def test_no_input_is_lost_as_an_output(command, arguments, outputs, all_inputs, tmp_path):
+    inputs = copy_inputs(arguments, all_inputs, tmp_path / "inputs")
+    before = contents(inputs)
+    pattern = "**/*" if command in FILE_WRITERS else "*"  # the others would run in full for each subfolder
+    paths = one_of_each_kind({path.relative_to(inputs) for path in inputs.glob(pattern)} - NOT_READ)
+    assert paths
+    overwrite = "--overwrite" * ("--overwrite" in OPTIONS[command])
+
+    lost = {}
+    for number, (option, path) in enumerate(product(outputs.split(), paths)):
+        with chdir(shutil.copytree(inputs, tmp_path / str(number))):
+            ran = run(f"{command} {arguments} {option} {path.as_posix()} {overwrite}")
+            assert ran.exit_code in (0, 1), ran.output
+            lost[f"{option} {path}"] = lost_files(before, Path())
+    assert {case: files for case, files in lost.items() if files} == {}
+
+
+@pytest.mark.whole
+@pytest.mark.parametrize(("command", "arguments"), [*cases_of(line[:2] for line in LINES)])
+def test_no_file_is_lost_at_an_unnamed_output(command, arguments, all_inputs, tmp_path):
+    with chdir(copy_inputs(arguments, all_inputs, tmp_path / "first")):
+        known = {*Path().iterdir(), *map(Path, arguments.split())}
+        ran = run(f"{command} {arguments}")
+        assert ran.exit_code == 0, ran.output
+        unnamed = sorted(set(Path().iterdir()) - known)
+
+    for number, name in enumerate(unnamed):
+        with chdir(copy_inputs(arguments, all_inputs, tmp_path / str(number))):
+            write_like_another_program(name)
+            before = contents(Path())
+            ran = run(f"{command} {arguments}")
+            assert ran.exit_code in (0, 1), ran.output
+            assert lost_files(before, Path()) == []
+
+
+@pytest.mark.whole
+def test_rerun_replaces_its_own_default_output(all_inputs, tmp_path):
+    """The overlay is inside the folder of examples, but it is none of them."""
+    with chdir(shutil.copytree(all_inputs / "labelme", tmp_path / "examples")):
+        overlays = set()
+        for image in ("a.png", "b.png"):
+            ran = run_cli("segment", all_inputs / image, "--examples", ".", "-m", all_inputs / "tiny", "--size", 32)
+            assert ran.exit_code == 0, ran.output
+            overlays.add(Path("segmentation.png").read_bytes())
+        assert (len(overlays), [*Path().glob("*.replaced")]) == (2, [])
