@@ -100,7 +100,7 @@ def cls_attention(net: MidwayNetwork, images: Tensor, *, block: int = -1, networ
             f"got {encoder.config}"
         )
 
-    images = net._checked(images, "images", axes=(4, 5))
+    images = net.checked_frames(images, "images", axes=(4, 5))
     weights = encoder.cls_attention(images.flatten(0, -4), index)
     need_finite(weights, "the attention")
     return weights.unflatten(0, images.shape[:-3])

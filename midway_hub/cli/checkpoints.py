@@ -328,12 +328,13 @@ def export(
     from midway_hub.export.writing import export_part
     from midway_hub.inference.core.file_guards import keeping_user_files
     from midway_hub.models.storage.default_heads import attach_default_head
+    from midway_hub.models.storage.own_classes import select_classes
 
     net = opt.load_network(model, dtype="float32", device="cpu", offline=offline)
     if part in HEAD_TASKS:
         attach_default_head(net, part, warn=console.warning)
     if selection is not None:
-        net._select_classes(selection)
+        select_classes(net, selection)
     with keeping_user_files(None if out else path), console.step_bars() as bars:
         facts = export_part(net, path, part=part, size=sides, int8=int8, source=model, progress=bars)
     show({"model": model, **facts}, as_json=as_json)

@@ -159,7 +159,7 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, PreTrainedConfig):
     two_labels = False  # whether `DEFAULT_LABELS` were asked for, as by `num_labels=2`, and are not merely the default
     semantic_loss_ignore_index = IGNORE  # a further label that the segmentation loss ignores, by SegFormer's name
     loss_ignore_index = IGNORE  # the same by UperNet's
-    encoder_unfrozen = False  # set by `unfreeze_encoder` for a published encoder
+    encoder_unfrozen = False  # set by `unfreeze_encoder`; saved only for a published encoder
 
     # The `StoredWeights` that the model being built will get, also a published encoder's. They travel here because a
     # subclass's constructor may take nothing else. `post_init` removes them.

@@ -1,12 +1,9 @@
 """`MidwayNetwork`: encoder, dynamics and heads behind one interface (paper Figure 2)."""
 
 import copy
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
-from types import MappingProxyType
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, Self
 
-import torch
 from torch import Tensor, nn
 
 from midway_hub import registry
@@ -18,14 +15,13 @@ from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.dynamics.pair_decoder import PairDecoder
 from midway_hub.models.dynamics.projected import ProjectedDynamics
 from midway_hub.models.dynamics.warp import WarpDynamics
-from midway_hub.models.encoders.frozen import AnyEncoder, UnloadedEncoder, config_for_encoder, published_encoder
-from midway_hub.models.encoders.libraries import load_external
+from midway_hub.models.encoders.frozen import AnyEncoder, UnloadedEncoder, published_encoder
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.heads.base import Head, head_class
-from midway_hub.models.heads.class_sets import ClassSelection, checked_selection
+from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.heads.flow import FlowHead, Tile
-from midway_hub.models.heads.segmentation import SegmentationHead, SegmentationHeadConfig
-from midway_hub.models.heads.staleness import HeadHistory, stale_head_error
+from midway_hub.models.heads.segmentation import SegmentationHead
+from midway_hub.models.heads.staleness import HeadHistory, stale_head_error, stale_heads, start_histories, watch_head
 from midway_hub.models.layers.modes import exact_gradients
 from midway_hub.models.outputs import ClipOutput, Features, FlowOutput, Motion, Rollout, SegmentationOutput
 from midway_hub.models.pretrained import MidwayPreTrainedModel
@@ -40,11 +36,10 @@ from midway_hub.models.running.latents import Latents, Recipient, latents_of_pai
 from midway_hub.models.running.rollouts import Start, roll_out
 from midway_hub.models.running.segmentation import segment_frame, segment_rollout
 from midway_hub.models.running.token_layouts import OutputFormat, as_features, intermediates
-from midway_hub.models.storage.default_heads import attach_default_head, with_default_head
+from midway_hub.models.storage.default_heads import with_default_head
 from midway_hub.models.storage.head_hint import missing_head_error
 from midway_hub.models.storage.own_classes import rename_classes
 from midway_hub.models.storage.states import complete_encoders, omitted_encoder
-from midway_hub.models.storage.weight_checks import StoredWeights
 
 
 class MidwayNetwork(MidwayPreTrainedModel):
@@ -65,11 +60,10 @@ class MidwayNetwork(MidwayPreTrainedModel):
 
     student: AnyEncoder
     dynamics: Any
+    pair_decoder: PairDecoder
     flow_head: FlowHead
     segmentation_head: SegmentationHead
     kept_teacher = False  # whether `unfreeze_encoder` has replaced the student with the teacher
-    _histories: Mapping[str, HeadHistory] = MappingProxyType({})  # of the heads, by task
-    _default_heads: Mapping[str, str] = MappingProxyType({})  # that a copy adds, by task; see `with_default_head`
 
     if TYPE_CHECKING:  # at run time, transformers would take the annotation for `config_class`
         config: MidwayConfig
@@ -96,8 +90,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         self.post_init()
         if self.device.type != "meta":  # where weights are about to be loaded
             trainable.copy_source_to_target(self)
-        self._freeze_by_default()
-        self._unfreeze_as_configured()
+        trainable.set_default_flags(self)
 
     # Features and motion
 
@@ -124,7 +117,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         Raises:
             ValueError: The frames are invalid, or they are clips and the network has no dynamics.
         """
-        pixels = self._checked(pixel_values, "pixel_values", axes=(4, 5))
+        pixels = self.checked_frames(pixel_values, "pixel_values", axes=(4, 5))
         frames = EncodedFrame(self, pixels.flatten(0, -4))
         traced = self._traced(frames, output_hidden_states, output_attentions)
         last = self.config.depth - 1
@@ -178,7 +171,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
             return as_features(
                 [by_block[block] for block in blocks], images.pixels, self.patch_size, output_format, origin
             )
-        images = self._checked(images, "images", axes=(4, 5))
+        images = self.checked_frames(images, "images", axes=(4, 5))
         encoder = self.encoder(network)
         tokens = encoder.tokens(images if encoder.reads_clips else images.flatten(0, -4), blocks)
         return as_features(tokens, images, self.patch_size, output_format, origin)
@@ -203,7 +196,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
             ValueError: The images are invalid, or a name or block is unknown.
         """
         blocks = {*normalise_layers(layers, self.config.depth), *self._blocks_for(heads)}
-        return EncodedFrame(self, self._checked(images, "images", any_size=True).clone(), sorted(blocks))
+        return EncodedFrame(self, self.checked_frames(images, "images", any_size=True).clone(), sorted(blocks))
 
     def infer_motion(self, source: Frames, target: Frames) -> Motion:
         """Infer the motion between frames, and predict the target's features from the source's.
@@ -350,7 +343,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         target = as_frame(net, target, "target", any_size=True)
         check_pair(source.pixels, target.pixels)
         output = estimator(source, target, initial)
-        self._watch("flow", output.flow)
+        watch_head(self, "flow", output.flow)
         return output
 
     def flow_stream(
@@ -435,7 +428,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         else:
             frame = as_frame(net, images, "images", any_size=True)
             output = segment_frame(net, frame, config.slide if slide == "default" else slide, config.class_set(classes))
-        self._watch("segmentation", output.logits)
+        watch_head(self, "segmentation", output.logits)
         return output
 
     # What code for timm and DINOv2 expects of a backbone
@@ -583,8 +576,8 @@ class MidwayNetwork(MidwayPreTrainedModel):
         """
         if not hasattr(self, f"{task}_head"):
             raise missing_head_error(self, task)
-        history = self._histories.get(task)
-        if history and history.was_stale and not self.training and task in self._stale_heads():
+        history = self.head_histories.get(task)
+        if history and history.was_stale and not self.training and task in stale_heads(self):
             raise stale_head_error(task, self.name_or_path or "this network")
         if task == "segmentation":
             self._apply_labels()
@@ -604,9 +597,9 @@ class MidwayNetwork(MidwayPreTrainedModel):
         head.bind(config.feature_info)
         self.add_module(f"{head.task}_head", head.to(self.device, self.dtype).train(self.training))
         self.config = config
-        self._loaded_samples = {key: each for key, each in self._loaded_samples.items() if key != f"{head.task}_head"}
-        self._histories = {**self._histories, head.task: HeadHistory.start(self.encoder(), head)}
-        if head in self._unused_parts():
+        self.loaded_state = self.loaded_state.with_sample(f"{head.task}_head", None)
+        self.head_histories = {**self.head_histories, head.task: HeadHistory.start(self.encoder(), head)}
+        if head in self.unused_parts():
             head.requires_grad_(False)
 
     def remove_head(self, task: str) -> None:
@@ -663,15 +656,14 @@ class MidwayNetwork(MidwayPreTrainedModel):
             ValueError: `blocks` is not between 1 and the encoder's depth.
 
         Note:
-            `net.requires_grad_(True)` leaves a downloaded encoder frozen. On a model around the network,
-            `requires_grad_(True)` unfreezes it, and `apply(init)` overwrites its weights. All three warn.
+            `net.requires_grad_(True)` makes every weight trainable instead: those of a downloaded encoder, which starts
+            frozen, and the moving averages too. It keeps both the student and the teacher.
         """
-        stale = self._stale_heads()
+        stale = stale_heads(self)
         trainable.unfreeze(self, blocks)
-        self._start_histories(stale)
-        if self.config.encoder is not None:
-            self.config = copy.deepcopy(self.config)  # other networks may share it
-            self.config.encoder_unfrozen = True
+        self.head_histories = start_histories(self, stale)
+        self.config = copy.deepcopy(self.config)  # other networks may share it
+        self.config.encoder_unfrozen = True
         if tasks := [task for task, head in self.heads.items() if head.reads_learned_features()]:
             warn_user(
                 f"Training the encoder changes the features that these heads were trained on: {', '.join(tasks)}. "
@@ -694,59 +686,17 @@ class MidwayNetwork(MidwayPreTrainedModel):
         for copied in trainable.target_side(self):
             copied.requires_grad_(self.config.target_network == "shared")
 
-    def _unused_parts(self) -> list[nn.Module]:
-        """Return the parts that the loss of a subclass does not use. They start frozen, as DDP requires."""
-        return []
-
-    def _frozen_by_default(self, config: MidwayConfig) -> list[nn.Module]:
-        moving_averages = [] if config.target_network == "shared" else [*trainable.target_side(self)]
-        published = [self.student] if config.encoder is not None and not config.encoder_unfrozen else []
-        return [*moving_averages, *published, *self._unused_parts()]
-
-    def _freeze_by_default(self) -> None:
-        self.freeze_ema()
-        for part in self._unused_parts():
-            part.requires_grad_(False)
-
-    def _start_histories(self, stale: Container[str]) -> None:
-        """Start recording whether the encoder is trained without its heads. Those of `stale` are out of date."""
-        self._histories = {
-            task: HeadHistory.start(self.encoder(), head, was_stale=task in stale)
-            for task, head in self.heads.items()
-            if head.config.requires
-        }
-
-    def _watch(self, task: str, output: Tensor) -> None:
-        """Let a head's history see its output, to learn whether the head takes part in training."""
-        if task in self._histories and not torch.compiler.is_compiling():
-            self._histories[task].watch(output)
-
-    def _stale_heads(self) -> list[str]:
-        """Return the tasks whose heads read features that the encoder no longer computes."""
-        return [
-            task
-            for task, head in self.heads.items()
-            if task in self._histories
-            and head.reads_learned_features()
-            and self._histories[task].is_stale(self.encoder(), head)
-        ]
-
-    def _has_trainable_ema(self) -> bool:
-        """Return whether modules that gradients must not train have been made to require them."""
+    def has_trainable_ema(self) -> bool:
+        """Return whether EMA modules require gradients, as after `requires_grad_(True)`; see `freeze_ema`."""
         config = self.config
         has_ema_dynamics = config.dynamics and not config.has_warp_dynamics and not self.dynamics.target_gradient
         return (has_ema_dynamics or not config.has_one_encoder) and any(
             weight.requires_grad for module in trainable.target_side(self) for weight in module.parameters()
         )
 
-    def requires_grad_(self, requires_grad: bool = True) -> Self:
-        """Switch gradients on or off as torch does; a published encoder warns, and needs `unfreeze_encoder`."""
-        for part in self.children():
-            if part is self.student and requires_grad and self.config.encoder and not self.student.is_unfrozen:
-                trainable.warn_if_frozen(self)
-            else:
-                part.requires_grad_(requires_grad)
-        return self
+    def unused_parts(self) -> list[nn.Module]:
+        """Return the parts that the loss of a subclass does not use. They start frozen, as DDP requires."""
+        return []
 
     def compile(self, **options: Any) -> None:
         """Compile the encoder, the dynamics and the heads in place with `torch.compile`, on the first forward pass.
@@ -764,7 +714,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         """
         compile_network(self, **options)
 
-    # Loading
+    # Loading and saving
 
     def load_state_dict(self, state_dict: Mapping[str, Any], strict: bool = True, assign: bool = False) -> Any:
         """Load a state as torch does. A complete state without an encoder stands for the published encoder.
@@ -785,41 +735,15 @@ class MidwayNetwork(MidwayPreTrainedModel):
         """What PEFT renames in an adapter that it loads."""
         return adapter_key_mapping(self)
 
-    @classmethod
-    def _of_encoder(cls, source: str, keywords: Mapping[str, Any], access: Mapping[str, Any]) -> Self:
-        encoder = load_external(source, **access)
-        return cls._build_with_encoder(config_for_encoder(encoder, {"dynamics": False, **keywords}), encoder)
-
-    @classmethod
-    def _build_with_encoder(cls, config: MidwayConfig, encoder: AnyEncoder) -> Self:
-        """Return `cls(config, encoder)`, also for a subclass whose `__init__` takes only `config`."""
-        config.stored_weights = StoredWeights({}, "its encoder", strict=False, encoder_follows=True)
-        net = cls(config)
-        net._weights_loaded(encoder)
-        return net
-
     def _weights_loaded(self, encoder: AnyEncoder | None) -> None:
-        self._freeze_by_default()
         if encoder is not None:
             self.student = published_encoder(self.config, encoder).to(self.device, self.dtype)
-            self._unfreeze_as_configured()
+        trainable.set_default_flags(self)
 
-    def _unfreeze_as_configured(self) -> None:
-        if self.config.encoder_unfrozen and isinstance(self.student, AnyEncoder) and not self.student.is_unfrozen:
-            trainable.unfreeze(self)
+    def _frozen_by_default(self, config: MidwayConfig) -> list[nn.Module]:
+        moving_averages = [] if config.target_network == "shared" else [*trainable.target_side(self)]
+        published = [self.student] if config.encoder is not None and not config.encoder_unfrozen else []
+        return [*moving_averages, *published, *self.unused_parts()]
 
     def _apply_labels(self) -> None:
         rename_classes(self, strict=False)
-
-    def _select_classes(self, classes: ClassSelection) -> None:
-        """Make some classes the default of `segment`, and so those of exports and of transformers' pipeline."""
-        attach_default_head(self, "segmentation")
-        self.require_head("segmentation")
-        self._reconfigure_segmentation(replace(self.segmentation_head.config, selection=checked_selection(classes)))
-
-    def _reconfigure_segmentation(self, config: SegmentationHeadConfig) -> None:
-        """Change settings of the segmentation head that its weights do not depend on."""
-        self.segmentation_head.config = config
-        normalisation = self.config.head_normalisation
-        self.config = self.config.with_head("segmentation", config)
-        self.config.head_normalisation = normalisation

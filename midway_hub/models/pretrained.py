@@ -4,7 +4,7 @@ Its methods for loading, saving and uploading call the functions of `storage/`.
 """
 
 import os
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Self, cast
@@ -23,18 +23,19 @@ from midway_hub.models.encoders.frozen import AnyEncoder
 from midway_hub.models.encoders.published import PublishedMixin
 from midway_hub.models.encoders.vit import REGISTER_STD, MidwayEncoder
 from midway_hub.models.heads.class_sets import ClassSelection
+from midway_hub.models.heads.staleness import HeadHistory
 from midway_hub.models.layers.initialisation import SelfInitialising, SkipMetaInitialisation
+from midway_hub.models.layers.sampling import differs_from_sample
 from midway_hub.models.processing import MidwayImageProcessor, Normalisation
 from midway_hub.models.processing.validation import check_frames, check_weights
 from midway_hub.models.storage.adapters import TAGS, adapter_tags
 from midway_hub.models.storage.attaching import attach_heads, require_heads, write_head
-from midway_hub.models.storage.load_report import LoadReport
+from midway_hub.models.storage.load_report import LoadedState, LoadReport
 from midway_hub.models.storage.loading import load_model, requested_precision
-from midway_hub.models.storage.own_classes import set_classes
+from midway_hub.models.storage.own_classes import select_classes, set_classes
 from midway_hub.models.storage.parts import stored_processor
 from midway_hub.models.storage.resolving import resolve_part
 from midway_hub.models.storage.saving import save_model
-from midway_hub.models.storage.states import differs_from_samples
 from midway_hub.models.storage.upload import push_model, push_saved
 from midway_hub.models.storage.wrappers import unwrapped
 from midway_hub.registry import HeadSource
@@ -48,6 +49,8 @@ class MidwayPreTrainedModel(PreTrainedModel):
     Attributes:
         load_report: Where the weights were loaded from; None for a network that was built in memory.
         origins: The licensed checkpoints that the weights come from. They are saved with it, and credited on its card.
+        loaded_state: What it was like when it was loaded, to tell what has changed since.
+        head_histories: By task, whether a head has been trained along with the encoder.
     """
 
     config_class = MidwayConfig
@@ -60,12 +63,9 @@ class MidwayPreTrainedModel(PreTrainedModel):
     saves_card = False  # whether its folder gets a model card, since it is shared for use with transformers
     load_report: LoadReport | None = None
     origins: tuple[Origin, ...] = ()
-    _image_processor: MidwayImageProcessor | None = None
-    _loaded_samples: Mapping[str, Tensor] = MappingProxyType({})  # of the weights as they were loaded, by submodule
-    _base_processor: Mapping[str, Any] | None = None  # the settings of the image processor as it was loaded
-    _base_classes: tuple[str, ...] | None = None  # of the checkpoint's classifier or segmentation head, if it has one
-    _adapter_files: Mapping[str, Path] = MappingProxyType({})  # of the processors that came with an adapter
-    _download_options: Mapping[str, Any] = MappingProxyType({})  # for default heads, which are loaded on first use
+    loaded_state = LoadedState()
+    head_histories: Mapping[str, HeadHistory] = MappingProxyType({})
+    _image_processor: MidwayImageProcessor | None = None  # one that was loaded or assigned
     _given_tags: tuple[str, ...] = ()  # the caller's part of `model_tags`
     _replica_of: Any = None  # in `nn.DataParallel`, whose replicas have no parameters of their own
 
@@ -300,25 +300,11 @@ class MidwayPreTrainedModel(PreTrainedModel):
 
     # Steps of loading that subclasses fill in
 
-    @classmethod
-    def _of_encoder(cls, source: str, keywords: Mapping[str, Any], access: Mapping[str, Any]) -> Self:
-        """Make a network of another library's encoder alone."""
-        raise ValueError(
-            f"{source} is an external encoder; load it with MidwayNetwork, or load the backbone with its own library"
-        )
-
     def _weights_loaded(self, encoder: AnyEncoder | None) -> None:
         """Finish a network whose stored weights transformers has loaded."""
 
     def _frozen_by_default(self, config: MidwayConfig) -> list[nn.Module]:
         """Return the parts that would be frozen if the model were loaded with a configuration."""
-        return []
-
-    def _start_histories(self, stale: Container[str]) -> None:
-        """Begin to follow whether the heads are trained along with the encoder; those of some tasks were not."""
-
-    def _stale_heads(self) -> list[str]:
-        """Return the tasks of the heads that the encoder was trained without."""
         return []
 
     def _save_extras(self, folder: Path) -> None:
@@ -335,7 +321,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
         """Apply the `classes` of `from_pretrained`, and the stored `id2label`."""
         self._apply_labels()
         if classes is not None:
-            require_heads(self)._select_classes(classes)
+            select_classes(require_heads(self), classes)
 
     # Properties, initialisation and input checks
 
@@ -451,7 +437,9 @@ class MidwayPreTrainedModel(PreTrainedModel):
             nn.init.zeros_(module.motion_tokens)
             nn.init.zeros_(module.position_embedding)
 
-    def _checked(self, frames: Tensor, name: str, *, axes: Sequence[int] = (4,), any_size: bool = False) -> Tensor:
+    def checked_frames(
+        self, frames: Tensor, name: str, *, axes: Sequence[int] = (4,), any_size: bool = False
+    ) -> Tensor:
         """Check frames that a user passed, see `check_frames`, and return them in the precision of the weights."""
         weights = self._token
         check_weights(weights)
@@ -491,9 +479,13 @@ class MidwayPreTrainedModel(PreTrainedModel):
             return frames
         return Normalisation.of_transformers(trained_with)(self.image_processor.normalisation.undo(frames))
 
-    def _is_finetuned(self) -> bool:
-        """Return whether the weights have been trained since they were loaded."""
-        return differs_from_samples(self._replica_of or self, self._loaded_samples)
+    def is_finetuned(self) -> bool:
+        """Return whether the weights have been trained since they were loaded. Rounding them does not count."""
+        parts = (self._replica_of or self)._modules
+        return any(
+            sample is not None and name in parts and differs_from_sample(parts[name], sample)
+            for name, sample in self.loaded_state.samples.items()
+        )
 
     def _replicate_for_data_parallel(self) -> Self:
         replica = super()._replicate_for_data_parallel()

@@ -7,6 +7,9 @@ import torch
 from torch import nn
 
 from midway_hub._utils.warnings import warn_user
+from midway_hub.models.encoders.frozen import AnyEncoder
+from midway_hub.models.heads.staleness import stale_heads, start_histories
+from midway_hub.models.storage.loading import build_with_encoder
 
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork
@@ -29,20 +32,23 @@ def unfreeze(net: MidwayNetwork, blocks: int | None = None) -> None:
         net.config = copy.deepcopy(net.config)
         net.config.target_network = "shared"
         net.kept_teacher = True
+        net.loaded_state = net.loaded_state.with_sample("student", net.loaded_state.samples.get("teacher"))
     if net.config.dynamics and (net.kept_teacher or net.config.target_network == "ema"):
         net.dynamics.target_gradient = True
 
     encoder.requires_grad_(blocks is None)
     for module in () if blocks is None else (*encoder.blocks[-blocks:], encoder.norm):
         module.requires_grad_(True)
-    encoder.is_unfrozen = True
     encoder.train(net.training)
 
 
-def warn_if_frozen(net: MidwayNetwork) -> None:
-    """Warn that a published encoder stays frozen, unless a part of it is trainable."""
-    if not any(parameter.requires_grad for parameter in net.student.parameters()):
-        warn_user(f"The encoder {net.student.config.source} stays frozen; call net.unfreeze_encoder() to train it.")
+def set_default_flags(net: MidwayNetwork) -> None:
+    """Freeze the moving averages and the parts that no loss uses, and unfreeze an encoder as its configuration says."""
+    net.freeze_ema()
+    for part in net.unused_parts():
+        part.requires_grad_(False)
+    if net.config.encoder_unfrozen and isinstance(net.student, AnyEncoder) and net.student.is_frozen():
+        unfreeze(net)
 
 
 def shared_copy[Net: "MidwayNetwork"](net: Net, network: Network) -> Net:
@@ -53,8 +59,9 @@ def shared_copy[Net: "MidwayNetwork"](net: Net, network: Network) -> Net:
         shared = type(net)(config)
         shared.student.head = copy.deepcopy(net.encoder(network).head)
     else:
-        shared = net._build_with_encoder(config, copy.deepcopy(net.student))
-        warn_if_frozen(shared)
+        shared = build_with_encoder(type(net), config, copy.deepcopy(net.student))
+        if shared.student.is_frozen():
+            warn_user(f"The encoder {net.student.config.source} stays frozen; call net.unfreeze_encoder() to train it.")
     shared.to(device=net.device, dtype=net.dtype)
 
     state = {key: value for key, value in net.state_dict().items() if not key.startswith(("student.", "teacher."))}
@@ -62,7 +69,7 @@ def shared_copy[Net: "MidwayNetwork"](net: Net, network: Network) -> Net:
     shared.load_state_dict(state)
     shared.image_processor = net.image_processor
     shared.origins = net.origins
-    shared._start_histories(net._stale_heads())
+    shared.head_histories = start_histories(shared, stale_heads(net))
     return shared.train(net.training)
 
 

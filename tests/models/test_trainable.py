@@ -13,6 +13,7 @@ from torch import nn
 from torch.testing import assert_close
 from transformers import AutoModel, AutoModelForSemanticSegmentation
 
+import hubconf
 import midway_hub as mh
 from midway_hub import MidwayNetwork
 from midway_hub.models.encoders.published import PublishedWeights
@@ -72,13 +73,13 @@ def test_imported_encoders_match_their_libraries(published):
     assert_close(tokens, dino.forward_features(images), atol=1e-3, rtol=1e-3)
 
 
-@pytest.mark.parametrize("call", [MidwayNetwork.requires_grad_, MidwayNetwork.with_shared_encoder])
-def test_staying_frozen_warns(small, call):
+def test_staying_frozen_warns(small):
     with pytest.warns(UserWarning, match="unfreeze_encoder") as caught:
-        assert not any(parameter.requires_grad for parameter in call(small).parameters())
+        assert not any(parameter.requires_grad for parameter in small.with_shared_encoder().parameters())
     assert caught[0].filename == __file__
     with warnings.catch_warnings(action="error"):
-        assert all(parameter.requires_grad for parameter in call(small.unfreeze_encoder()).parameters())
+        for net in (copy.deepcopy(small).unfreeze_encoder(), small.requires_grad_()):
+            assert all(parameter.requires_grad for parameter in net.with_shared_encoder().parameters())
 
 
 @pytest.mark.filterwarnings("ignore:The encoder")
@@ -116,6 +117,8 @@ def test_published_encoder_refuses_partial_patches(net):
     with pytest.raises(ValueError, match="45"):
         net.encoder()(images)
     assert net.unfreeze_encoder().encoder()(images).shape == (1, 384)  # it then crops, as timm's models do
+    net.student.norm.bias.data += 1
+    assert net.requires_grad_(False).encoder()(images).shape == (1, 384)
 
 
 @pytest.mark.filterwarnings("ignore:The state dict has no encoder")
@@ -165,21 +168,61 @@ def test_initialising_keeps_the_encoder(small):
     assert small.student.has_published_weights()
 
 
-def test_overwriting_frozen_weights_warns(small):
-    model = nn.Sequential(small, nn.Linear(2, 2))
+def test_forward_pass_changes_no_attribute(small):
+    small.requires_grad_(True)
+    before = [dict(vars(module)) for module in (small, small.student, small.config)]
     with warnings.catch_warnings(action="error"):
-        model.apply(lambda module: None)
-    with pytest.warns(UserWarning, match="test_vit"):
-        model.apply(lambda module: isinstance(module, nn.Linear) and nn.init.normal_(module.weight))
+        small(torch.randn(1, 3, 32, 32))
+    assert [vars(module) for module in (small, small.student, small.config)] == before
 
 
-def test_training_unasked_warns_once(small):
-    images = torch.randn(1, 3, 32, 32)
-    nn.Sequential(small).requires_grad_(True)
-    with pytest.warns(UserWarning, match="unfreeze_encoder"):
-        small(images)
-    with warnings.catch_warnings(action="error"):
-        small(images)
+def test_encoder_trains_only_while_unfrozen(small):
+    assert not small.train().student.training
+    assert small.requires_grad_(True).train().student.training
+    assert not small.requires_grad_(False).train().student.training
+
+
+SLOW = pytest.mark.slow
+README_CHECKPOINTS = [
+    "midway_dinov2_v3",
+    "midway_pico_flow_v3",
+    *(pytest.param(name, marks=SLOW) for name in ("midway_dino_s16", "midway_vits", "midway_vitb", "midway_vits_wt")),
+]
+
+
+@pytest.mark.whole
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("name", README_CHECKPOINTS)
+def test_checkpoint_is_an_ordinary_module(name, tmp_path):
+    is_authors = name.startswith("midway_vit")  # these get random weights
+    net = getattr(hubconf, name)(pretrained=not is_authors).eval()
+    for flag in (True, False, True):
+        assert net.requires_grad_(flag) is net
+        assert {parameter.requires_grad for parameter in net.parameters()} == {flag}
+
+    images = torch.randn(1, 3, net.patch_size, 2 * net.patch_size)
+    before = net.encode(images).last.detach()
+    net(images).last_hidden_state[..., 0].mean().backward()
+    torch.optim.SGD(net.parameters(), lr=1e-2).step()
+    after = net.encode(images).last.detach()
+    assert not torch.allclose(after, before, atol=1e-3)
+    net.save_pretrained(tmp_path)
+    loaded = MidwayNetwork.from_pretrained(tmp_path)
+    assert_close(loaded.encode(images).last, after, atol=1e-4, rtol=1e-4)
+    assert all(parameter.requires_grad for parameter in loaded.parameters())
+
+
+@pytest.mark.whole
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("name", README_CHECKPOINTS)
+def test_apply_reaches_every_parameter(name):
+    def reset(module):
+        for parameter in module.parameters(recurse=False):
+            nn.init.zeros_(parameter)
+
+    net = getattr(hubconf, name)(pretrained=not name.startswith("midway_vit"))
+    assert net.apply(reset) is net
+    assert not any(parameter.any() for parameter in net.parameters())
 
 
 @pytest.mark.whole
@@ -221,8 +264,7 @@ def test_unfreezing_names_stale_heads(net, published):
 @pytest.mark.whole
 def test_unfreezing_each_parameter(net, published, tmp_path):
     nn.Sequential(net).requires_grad_(True)
-    with pytest.warns(UserWarning, match="unfreeze_encoder"):
-        train(net)
+    train(net)
     net.save_pretrained(tmp_path)
     assert_saved(tmp_path, net, published)
 
@@ -367,7 +409,6 @@ def test_fsdp_saves_and_resumes(published, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:All weights of the pretrained encoder")
 def test_lightning_backbone_finetuning(net, published, tmp_path):
     import pytorch_lightning as lightning
     from pytorch_lightning.callbacks import BackboneFinetuning, ModelCheckpoint

@@ -428,7 +428,6 @@ def copy_for_export(trained: MidwayNetwork) -> MidwayNetwork:
     encoder = None
     if config.encoder is not None:  # copied, since its source may be slow to load or no longer reachable
         encoder = copy.deepcopy(trained.student).to("cpu", torch.float32).requires_grad_(False)
-        encoder.is_unfrozen = False
     exported = MidwayNetwork(config, encoder)
     exported.load_state_dict(trained.state_dict())
     return exported.eval()

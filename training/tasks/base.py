@@ -21,6 +21,7 @@ from midway_hub.models.encoders.external import ExternalEncoder
 from midway_hub.models.heads.base import DEFAULT_KINDS, KIND_KEYS, Head, HeadConfig, head_classes
 from midway_hub.models.heads.flow import BaseFlowConfig
 from midway_hub.models.heads.segmentation import SegmentationHeadConfig
+from midway_hub.models.heads.staleness import stale_heads
 from midway_hub.models.trainable import unfreeze
 from midway_hub.training.configuration.settings import KeywordsOf, Settings, from_home
 from midway_hub.training.engine.protocol import RunLength, StepOutput, Trainable
@@ -218,7 +219,7 @@ def starting_network(
         pretrained = MidwayNetwork.from_pretrained(start.weights, revision=start.revision).train()
         if not pretrained.config.has_one_encoder:
             pretrained = pretrained.with_shared_encoder(start.encoder)
-        for task in {*pretrained._stale_heads()} - {which.removesuffix("_head")}:
+        for task in {*stale_heads(pretrained)} - {which.removesuffix("_head")}:
             _log.warning("dropping the checkpoint's %s_head: its encoder was finetuned without it", task)
             pretrained.remove_head(task)
     if start.head is not None:

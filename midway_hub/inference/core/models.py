@@ -247,7 +247,7 @@ def model_name(net: Estimator) -> str:
         return net.name
     if net.load_report is None:
         return "built in memory"
-    return name_with_default_heads(net, net.load_report.name + (FINETUNED if net._is_finetuned() else ""))
+    return name_with_default_heads(net, net.load_report.name + (FINETUNED if net.is_finetuned() else ""))
 
 
 def _without_peft(model: Any) -> Any:

@@ -114,7 +114,7 @@ class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
         if not torch.compiler.is_compiling():
             self._warn_if_random()
         config = self.config
-        frames = self._checked(pixel_values, "pixel_values")
+        frames = self.checked_frames(pixel_values, "pixel_values")
         grid = (frames.shape[-2] // config.patch_size, frames.shape[-1] // config.patch_size)
         trace = self.encoder.trace(frames, attentions=self._requested("output_attentions", output_attentions))
         maps = [trace.hidden_states[index] for index in self.out_indices]

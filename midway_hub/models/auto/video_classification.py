@@ -148,7 +148,7 @@ class MidwayForVideoClassification(MidwayNetwork):
         """
         if self.config.label_names != self._class_names:
             self._apply_labels()
-        clips = self._checked(pixel_values, "pixel_values", axes=(5,))
+        clips = self.checked_frames(pixel_values, "pixel_values", axes=(5,))
         sections = [*_sections(section_lengths, *clips.shape[:2])]
         frames = EncodedFrame(self, clips.flatten(0, 1))
         traced = self._traced(frames, output_hidden_states, output_attentions)
@@ -231,9 +231,11 @@ class MidwayForVideoClassification(MidwayNetwork):
         model = loaded[0] if isinstance(loaded, tuple) else loaded
         base = model.load_report.directory
         stored_frames = read_object(base / CONFIG).get("num_frames")
-        if model._base_classes is not None:
+        if model.loaded_state.classes is not None:
             model._base_sampling = (DEFAULT_SIDE, stored_frames)
-        for file in filter(None, (base / VIDEO_PROCESSOR_NAME, model._adapter_files.get("video_processor"))):
+        for file in filter(
+            None, (base / VIDEO_PROCESSOR_NAME, model.loaded_state.adapter_files.get("video_processor"))
+        ):
             if file.is_file():
                 processor = MidwayVideoProcessor.from_json_file(file)  # which may have been saved after the model
                 if model._base_sampling and file.parent == base:
@@ -283,7 +285,7 @@ class MidwayForVideoClassification(MidwayNetwork):
             carry_weights(self.classifier, classifier, ("weight", "bias"), names, rows)
             self.classifier = classifier.to(self.device, self.dtype).train(self.training)
 
-    def _unused_parts(self) -> list[nn.Module]:
+    def unused_parts(self) -> list[nn.Module]:
         """Include the dynamics: the loss does not reach their predictor, and the heads depend on their weights."""
         unused = ("dynamics", "pair_decoder", "flow_head", "segmentation_head")
         student = () if self.config.has_one_encoder else ("student",)

@@ -136,7 +136,6 @@ class ExternalEncoder(PublishedMixin):
     def _run(self, images: Tensor, layers: Sequence[int], recorder: AttentionMaps | None = None) -> dict[int, Tensor]:
         """Return the outputs of some blocks, one row per frame; -1 stands for the first block's input."""
         check_size(images.shape[-2], images.shape[-1], name="images", multiple=self.patch_size)
-        self._warn_if_trained_unasked()
         clips = images if self.span == 1 or images.ndim == 5 else images[:, None]
         blocks = {layer: self._blocks[max(layer, 0)] for layer in layers}
         for block in self._blocks:  # what is recorded within a reentrant checkpoint has no gradient

@@ -141,8 +141,6 @@ def with_builtin_encoder(config: MidwayConfig) -> MidwayConfig:
     assert config.encoder is not None
     builtin = copy.deepcopy(config)
     builtin.update({**ARCHITECTURES[config.encoder["sha256"]], "encoder": None, "target_network": "shared"})
-    if builtin.encoder_unfrozen:
-        del builtin.encoder_unfrozen
     return builtin
 
 

@@ -56,11 +56,9 @@ class PublishedMixin(nn.Module):
 
     Attributes:
         published: The weights that it was downloaded with; None if they are a checkpoint's own.
-        is_unfrozen: Whether training it was asked for, with `MidwayNetwork.unfreeze_encoder`.
     """
 
     published: PublishedWeights | None = None
-    is_unfrozen = False
     config: FrozenEncoderConfig  # that of `published`, if it has one
 
     def has_published_weights(self) -> bool:
@@ -76,34 +74,13 @@ class PublishedMixin(nn.Module):
             warn_user(f"The state dict has no encoder, so the weights of {self.config.source} are restored.")
         return self.published.load(self.published.config).state_dict()
 
-    def train(self, mode: bool = True) -> Self:
-        """Switch the mode as torch does; a published encoder stays in eval mode while none of it is trained."""
-        return super().train(mode and not self._is_frozen())
-
-    def apply(self, fn: Callable[[nn.Module], None]) -> Self:
-        """Apply a function as torch does, and warn if it overwrites frozen weights, as initialising a model would."""
-        was_intact = self._is_frozen() and self.has_published_weights()
-        super().apply(fn)
-        if was_intact and not self.has_published_weights():
-            warn_user(
-                f"apply() has overwritten the weights of the frozen encoder {self.config.source}. To initialise only "
-                "your own layers, call apply() on them."
-            )
-        return self
-
-    def _is_frozen(self) -> bool:
+    def is_frozen(self) -> bool:
+        """Return whether it is a published encoder of which no weight requires gradients, as when it is loaded."""
         return self.published is not None and not any(parameter.requires_grad for parameter in self.parameters())
 
-    def _warn_if_trained_unasked(self) -> None:
-        """Warn once if all weights get gradients, as after `requires_grad_(True)` on a model around the network."""
-        if self.published is None or self.is_unfrozen or not torch.is_grad_enabled() or torch.compiler.is_compiling():
-            return
-        if all(parameter.requires_grad for parameter in self.parameters()) and not self._is_frozen():
-            self.is_unfrozen = True
-            warn_user(
-                f"All weights of the pretrained encoder {self.config.source} require gradients, so an optimizer will "
-                "change them. Call net.unfreeze_encoder() if that is intended, or net.encoder().requires_grad_(False)."
-            )
+    def train(self, mode: bool = True) -> Self:
+        """Switch the mode as torch does. A frozen published encoder stays in eval mode, so its features are fixed."""
+        return super().train(mode and not self.is_frozen())
 
     def load_state_dict(self, state_dict: Mapping[str, Any], strict: bool = True, assign: bool = False) -> Any:
         """Load a state as torch does. With `strict`, an empty one means the publisher's weights."""

@@ -197,8 +197,8 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
         """Return the last block's tokens (B, 1+R+N, D) of `x` or `images`, with any registers, as timm's models do.
 
         Raises:
-            ValueError: The encoder is a frozen published one, and H or W is not a multiple of the patch size. Other
-                encoders ignore the remaining rows and columns.
+            ValueError: The encoder is frozen with its published weights, and H or W is not a multiple of the patch
+                size. Other encoders ignore the remaining rows and columns.
         """
         x = images if x is None else x
         if x is None:
@@ -206,7 +206,7 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
         masking: dict[str, Any] = {} if attn_mask is None else {"attn_mask": attn_mask}
         if is_causal:
             masking["is_causal"] = True
-        x, coordinates = self._embed(x, any_size=self.published is None or self.is_unfrozen)
+        x, coordinates = self._embed(x, may_crop=True)
         return self.norm(self._run_blocks(x, [len(self.blocks) - 1], coordinates, **masking)[0])
 
     def through(self, x: Tensor, layers: Sequence[int], coordinates: Tensor | None = None) -> tuple[Tensor, ...]:
@@ -222,14 +222,17 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
         """
         return tuple(self.without_registers(self.norm(tokens)) for tokens in self._run_blocks(x, layers, coordinates))
 
-    def _embed(self, images: Tensor, *, any_size: bool = False) -> tuple[Tensor, Tensor | None]:
+    def _embed(self, images: Tensor, *, may_crop: bool = False) -> tuple[Tensor, Tensor | None]:
         """Return the tokens that enter the first block, and the patches' coordinates if RoPE needs them.
 
         Raises:
-            ValueError: H or W is not a multiple of the patch size. With `any_size`, the remainder is ignored instead.
+            ValueError: H or W is not a multiple of the patch size. `may_crop` allows that as `forward_features` says.
         """
-        if not any_size and not torch.jit.is_tracing():
-            check_size(images.shape[-2], images.shape[-1], name="images", multiple=self.patch_size)
+        height, width = images.shape[-2:]
+        is_checked = not torch.jit.is_tracing() and (not may_crop or self.is_frozen())
+        has_remainder = is_checked and (height % self.patch_size or width % self.patch_size)
+        if has_remainder and (not may_crop or self.has_published_weights()):  # which is slow, so it is asked last
+            check_size(height, width, name="images", multiple=self.patch_size)
         patches = self.patch_embed(images)
         coordinates = grid_places((patches.shape[1], patches.shape[2]), patches.device) if self.rope else None
         return self._pos_embed(patches), coordinates
@@ -258,26 +261,29 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
             cls_only: The last block may leave out all tokens but CLS.
             **masking: `attn_mask` and `is_causal` of timm's attention.
         """
-        self._warn_if_trained_unasked()
         rope = self._rope_arguments(coordinates)
-
         outputs: dict[int, Tensor] = {}
         with recorder or fast_products(x):
             for index, block in enumerate(islice(self.blocks, max(layers) + 1)):
                 options = {"cls_only": True} if cls_only and index == max(layers) else masking
                 if self.int8 is not None and not masking and not recorder:
                     x = self.int8(index, block, x)
-                elif not (block.gradient_checkpointing and torch.is_grad_enabled()):
-                    x = block(x, *rope, **options)
-                elif recorder:  # skip checkpointing, since the recorder would not see the recomputation
-                    x = (RopeBlock if self.rope else Block).forward(block, x, *rope)
-                elif block.training:
-                    x = block(checkpoint_input(x, block), *rope, **options)
-                else:  # unlike transformers, timm checkpoints in eval mode too
-                    x = checkpoint(block, x, *rope, **options, use_reentrant=False)
+                else:
+                    x = _call_block(block, x, *rope, is_recorded=recorder is not None, **options)
                 if index in layers:
                     outputs[index] = x
         return [outputs[index] for index in layers]
+
+
+def _call_block(block: Any, x: Tensor, *rope: Tensor, is_recorded: bool, **options: Any) -> Tensor:
+    """Call a block, with gradient checkpointing if that is on, unless its attention maps are being recorded."""
+    if not (block.gradient_checkpointing and torch.is_grad_enabled()):
+        return block(x, *rope, **options)
+    if is_recorded:  # the recorder would not see the recomputation
+        return (RopeBlock if rope else Block).forward(block, x, *rope)
+    if block.training:  # it checkpoints itself, as every layer of transformers does
+        return block(checkpoint_input(x, block), *rope, **options)
+    return checkpoint(block, x, *rope, **options, use_reentrant=False)  # timm checkpoints in eval mode too
 
 
 def timm_keys(state: Mapping[str, Tensor]) -> dict[str, Tensor]:

@@ -1,8 +1,10 @@
 """Whether a head has been left behind by the training of the encoder whose features it reads."""
 
+from collections.abc import Container
 from dataclasses import dataclass
-from typing import Self
+from typing import Any, Self
 
+import torch
 from torch import Tensor, nn
 
 from midway_hub.models.layers.sampling import differs_from_sample, sample_weights
@@ -18,40 +20,75 @@ class HeadHistory:
 
     Attributes:
         encoder: A sample of the encoder's weights at that moment.
+        norms: One of its normalisation layers alone. Training changes these, and merging an adapter does not.
         head: One of the head's.
         was_stale: Whether the head had been left behind by then.
         had_gradient: Whether a backward pass has gone through the head since, even if it is frozen.
     """
 
     encoder: Tensor
+    norms: Tensor
     head: Tensor
     was_stale: bool = False
     had_gradient: bool = False
 
     @classmethod
     def start(cls, encoder: nn.Module, head: nn.Module, *, was_stale: bool = False) -> Self:
-        return cls(sample_weights(_body(encoder)), sample_weights(head), was_stale)
+        return cls(
+            encoder=sample_weights(_body(encoder)),
+            norms=sample_weights(_body(encoder, "norm")),
+            head=sample_weights(head),
+            was_stale=was_stale,
+        )
 
-    def watch(self, output: Tensor) -> None:
-        """Notice if a loss depends on an output of the head."""
-        if not self.had_gradient and output.requires_grad:
-            output.register_hook(lambda _: setattr(self, "had_gradient", True))
+    def is_stale(self, encoder: nn.Module, head: nn.Module, *, was_unfrozen: bool) -> bool:
+        """Return whether the encoder was trained without the head, even if it is frozen again. Adapters do not count.
 
-    def is_stale(self, encoder: nn.Module, head: nn.Module) -> bool:
-        """Return whether the encoder was trained without the head. Adapters, which leave it frozen, do not count."""
+        `was_unfrozen` says whether `unfreeze_encoder` was called.
+        """
         is_sharded = any(
             type(parameter) is not nn.Parameter for parameter in (*encoder.parameters(), *head.parameters())
         )
         if self.had_gradient or is_sharded or differs_from_sample(head, self.head):
             return False
         body = _body(encoder)
-        is_trained = encoder.is_unfrozen or any(parameter.requires_grad for parameter in body.parameters())
-        return self.was_stale or (is_trained and differs_from_sample(body, self.encoder))
+        if was_unfrozen or any(parameter.requires_grad for parameter in body.parameters()):
+            return self.was_stale or differs_from_sample(body, self.encoder)
+        return self.was_stale or differs_from_sample(_body(encoder, "norm"), self.norms)
 
 
-def _body(encoder: nn.Module) -> nn.Module:
-    """Return the weights that make an encoder's features, which are all but those of a classifier on top."""
-    return nn.ParameterList(each for name, each in encoder.named_parameters() if not name.startswith("head."))
+def start_histories(net: Any, stale: Container[str]) -> dict[str, HeadHistory]:
+    """Return new histories for a model's heads that read features. The heads of `stale` are left behind already."""
+    return {
+        task: HeadHistory.start(net.encoder(), head, was_stale=task in stale)
+        for task, head in getattr(net, "heads", {}).items()
+        if head.config.requires
+    }
+
+
+def watch_head(net: Any, task: str, output: Tensor) -> None:
+    """Record in a head's history when a backward pass goes through one of its outputs."""
+    history = None if torch.compiler.is_compiling() else net.head_histories.get(task)
+    if history is not None and not history.had_gradient and output.requires_grad:
+        output.register_hook(lambda _: setattr(history, "had_gradient", True))
+
+
+def stale_heads(net: Any) -> list[str]:
+    """Return the tasks whose heads read features that a model's encoder no longer computes."""
+    return [
+        task
+        for task, head in getattr(net, "heads", {}).items()
+        if task in net.head_histories
+        and head.reads_learned_features()
+        and net.head_histories[task].is_stale(net.encoder(), head, was_unfrozen=net.config.encoder_unfrozen)
+    ]
+
+
+def _body(encoder: nn.Module, kind: str = "") -> nn.Module:
+    """Return an encoder's weights without a classifier on top; with `kind`, only those whose names contain it."""
+    return nn.ParameterList(
+        each for name, each in encoder.named_parameters() if kind in name and not name.startswith("head.")
+    )
 
 
 def stale_head_error(task: str, source: str) -> IncompatibleHeadError:

@@ -19,4 +19,5 @@ def sample_weights(module: nn.Module, count: int = 16) -> Tensor:
 def differs_from_sample(module: nn.Module, sample: Tensor) -> bool:
     """Return whether a module's weights differ from an earlier `sample_weights` by more than their precision."""
     present = sample_weights(module)
-    return not any(torch.equal(present, sample.to(dtype).float()) for dtype in PRECISIONS)
+    roundings = (sample.to(first).to(second).float() for first in PRECISIONS for second in PRECISIONS)
+    return not any(torch.equal(present, rounded) for rounded in roundings)

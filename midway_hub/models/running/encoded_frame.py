@@ -3,6 +3,7 @@
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
+import torch
 from torch import Tensor
 
 from midway_hub._utils.warnings import warn_user
@@ -12,6 +13,12 @@ from midway_hub.models.layers.windows import Size, pad_to
 from midway_hub.models.processing.validation import check_size
 
 if TYPE_CHECKING:
+    from midway_hub.models.config import MidwayConfig
+    from midway_hub.models.dynamics.pair_decoder import PairDecoder
+    from midway_hub.models.encoders.frozen import AnyEncoder
+    from midway_hub.models.heads.base import Head
+    from midway_hub.models.heads.flow import FlowHead
+    from midway_hub.models.heads.segmentation import SegmentationHead
     from midway_hub.models.outputs import Motion
 
 Network = Literal["student", "teacher"]
@@ -23,21 +30,27 @@ Encode = Callable[[Tensor, Network], Tokens]
 class Parts(Protocol):
     """What the running functions use of a `MidwayNetwork`: nothing of its loading, saving or training."""
 
-    config: Any
-    device: Any
-    dtype: Any
-    dynamics: Any
-    pair_decoder: Any
-    flow_head: Any
-    segmentation_head: Any
+    config: MidwayConfig
+    dynamics: Any  # of one of three classes, whose methods differ
+    pair_decoder: PairDecoder
+    flow_head: FlowHead
+    segmentation_head: SegmentationHead
 
-    def encoder(self, network: Network) -> Any: ...
+    @property
+    def device(self) -> torch.device: ...
 
-    def require_head(self, task: str) -> Any: ...
+    @property
+    def dtype(self) -> torch.dtype: ...
+
+    def encoder(self, network: Network) -> AnyEncoder: ...
+
+    def require_head(self, task: str) -> Head: ...
 
     def head_pixels(self, task: str, frames: Tensor) -> Tensor: ...
 
-    def _checked(self, frames: Tensor, name: str, *, any_size: bool) -> Tensor: ...
+    def has_trainable_ema(self) -> bool: ...
+
+    def checked_frames(self, frames: Tensor, name: str, *, any_size: bool) -> Tensor: ...
 
 
 class MotionCache:
@@ -76,7 +89,7 @@ class EncodedFrame:
         layers: The encoder blocks whose tokens are cached.
     """
 
-    def __init__(self, net: Any, pixels: Tensor, layers: Sequence[int] = (), encode: Encode | None = None) -> None:
+    def __init__(self, net: Parts, pixels: Tensor, layers: Sequence[int] = (), encode: Encode | None = None) -> None:
         self.net = net
         self.pixels = pixels
         self.layers = tuple(layers)
@@ -121,7 +134,7 @@ class EncodedFrame:
         """Return `tokens` for the dynamics and flow heads, which never train an EMA teacher."""
         tokens = self.tokens(network, layers)
         if network == "teacher" and need_gradients(self.pixels):
-            if not self.net._has_trainable_ema():
+            if not self.net.has_trainable_ema():
                 return tokens
             warn_user(
                 "No gradient reaches the target frames through the teacher's side of the network, because that would "
@@ -151,7 +164,7 @@ type Frames = Tensor | EncodedFrame
 def as_frame(net: Parts, frames: Frames, name: str, *, any_size: bool = False) -> EncodedFrame:
     """Check a user's frames, and wrap them unless they are encoded already."""
     if not isinstance(frames, EncodedFrame):
-        return EncodedFrame(net, net._checked(frames, name, any_size=any_size))
+        return EncodedFrame(net, net.checked_frames(frames, name, any_size=any_size))
     if frames.net.encoder("student") is not net.encoder("student"):
         raise ValueError(f"{name} comes from encode_frame() of another network; pass the pixel tensor instead")
     if not any_size:

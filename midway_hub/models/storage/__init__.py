@@ -2,7 +2,7 @@
 
 resolving, composition    a name or path becomes a checked local folder
 loading, saving           that folder becomes a network, and back; `untrained` builds one without weights
-load_report               where the weights came from
+load_report               where the weights came from, and what the model was like then
 states, weight_checks     what files store; refusing weights that do not fit
 parts, attaching          heads as files of their own; between those files and a network
 own_classes               `id2label` and `num_labels`

@@ -40,9 +40,9 @@ def adapter_tags(model: Any) -> list[str]:
         return []
     is_video = model.labels_of == "video"
     applies = {
-        OWN_PROCESSOR_TAG: model._base_processor not in (None, model.image_processor.to_dict()),
+        OWN_PROCESSOR_TAG: model.loaded_state.processor not in (None, model.image_processor.to_dict()),
         OWN_VIDEO_PROCESSOR_TAG: is_video and model._has_own_sampling(),
-        OWN_CLASSES_TAG: model._base_classes not in (None, model.config.label_names),
+        OWN_CLASSES_TAG: model.loaded_state.classes not in (None, model.config.label_names),
         **{tag: is_video and model.config.problem_type == problem for problem, tag in PROBLEM_TAGS.items()},
     }
     return [tag for tag in TAGS if applies[tag]]
@@ -81,8 +81,13 @@ def split_adapter(name_or_path: str | Path, adapter_kwargs: Mapping[str, Any]) -
     return name_or_path, adapter_kwargs.get("_adapter_model_path")
 
 
-def load_adapter(model: Any, adapter: str, name: str | None, access: Mapping[str, Any], *, has_names: bool) -> None:
+def load_adapter(
+    model: Any, adapter: str, name: str | None, access: Mapping[str, Any], *, has_names: bool
+) -> dict[str, Path]:
     """Load an adapter and its processors into a model; `has_names` says whether the caller has named the classes.
+
+    Returns:
+        The file of the processor that a pipeline would need, if the adapter has one, by the pipeline's argument.
 
     Raises:
         ValueError: It does not fit, or its names or its processor are unknown.
@@ -115,25 +120,27 @@ def load_adapter(model: Any, adapter: str, name: str | None, access: Mapping[str
 
     is_video = model.labels_of == "video"
     has_layer = hasattr(getattr(model, "classifier" if is_video else "segmentation_head", None), "modules_to_save")
-    is_layer_new = model._base_classes is None
+    is_layer_new = model.loaded_state.classes is None
     if has_layer and not has_names and (is_layer_new or OWN_CLASSES_TAG in words):
         raise ValueError(
             f"the adapter in {adapter} does not store the names of its classes. Pass id2label= as in training, or save "
             "the result of merge_and_unload(), which has all settings"
         )
 
+    files = {}
     if file := find(PREPROCESSOR):
         model.image_processor = stored_processor(file.parent, model.config)
-        model._adapter_files = {"image_processor": file}
+        files = {"image_processor": file}
     elif OWN_PROCESSOR_TAG in words:
         raise _missing_processor(adapter, "image_processor")
 
     if is_video and (file := find(VIDEO_PREPROCESSOR)):
-        model._adapter_files = {"video_processor": file}
+        files = {"video_processor": file}
     elif is_video and ((has_layer and is_layer_new) or OWN_VIDEO_PROCESSOR_TAG in words):
         raise _missing_processor(adapter, "video_processor")
     if is_video and has_layer:
         _restore_problem_type(model.config, adapter, words, read_object(file) if file else {})
+    return files
 
 
 def _restore_problem_type(config: Any, adapter: str, words: list[str], processor: Mapping[str, Any]) -> None:
@@ -163,7 +170,7 @@ def _missing_processor(adapter: str, kind: str) -> ValueError:
 
 def check_pipeline(pipeline: Any) -> None:
     """Raise a ValueError if a pipeline has loaded the processor of an adapter's base, and the adapter has another."""
-    for kind, file in getattr(pipeline.model, "_adapter_files", {}).items():
+    for kind, file in pipeline.model.loaded_state.adapter_files.items():
         given, own = getattr(pipeline, kind, None), getattr(pipeline.model, kind)
         settings = ("image_mean", "image_std", *(("fit", "size") if own.size is not None else ()))
         if given is not None and any(getattr(given, name, None) != getattr(own, name, None) for name in settings):

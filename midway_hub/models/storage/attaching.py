@@ -17,7 +17,8 @@ from midway_hub.hub.weight_files import (
     WEIGHTS,
 )
 from midway_hub.models.heads.base import build_head
-from midway_hub.models.heads.staleness import stale_head_error
+from midway_hub.models.heads.staleness import stale_head_error, stale_heads
+from midway_hub.models.layers.sampling import sample_weights
 from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.models.running.auxiliary import auxiliary_of
 from midway_hub.models.storage.parts import (
@@ -28,7 +29,6 @@ from midway_hub.models.storage.parts import (
     read_heads,
     record_normalisation,
 )
-from midway_hub.models.storage.states import weight_samples
 from midway_hub.models.storage.wrappers import check_loadable, tensor_shapes, unwrapped
 from midway_hub.registry import HeadSource
 
@@ -59,7 +59,7 @@ def attach_heads(model: Any, source: HeadSource, files: Resolved) -> None:
         elif getattr(head.config, "scale", None) and net.image_processor.scale:  # that of the head that it replaces
             net.image_processor = net.image_processor.with_short_side(None, pad=True)
         record_normalisation(net.config, stored, trunk)
-        net._loaded_samples = {**net._loaded_samples, **weight_samples([(f"{stored.task}_head", head)])}
+        net.loaded_state = net.loaded_state.with_sample(f"{stored.task}_head", sample_weights(head))
         if net.load_report is not None:
             net.load_report = net.load_report.with_head(stored.task, files, source.settings)
     net.origins = merged(net.origins, origins_of(files))
@@ -72,7 +72,7 @@ def write_head(net: Any, task: str, directory: Path) -> None:
             f"this network has no head for task {task!r}; available heads: {', '.join(net.heads) or 'none'}"
         )
     check_head_folder(directory)
-    if task in net._stale_heads():
+    if task in stale_heads(net):
         raise stale_head_error(task, "this network")
     head = unwrapped(net.require_head(task))
     with torch.device("meta"):

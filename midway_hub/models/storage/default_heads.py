@@ -12,7 +12,7 @@ finetuned.
 import copy
 import threading
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary
@@ -24,7 +24,9 @@ from midway_hub._utils.warnings import warn_user
 from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.heads.staleness import IncompatibleHeadError
 from midway_hub.models.layers.regions import compilers
+from midway_hub.models.provenance import network_name
 from midway_hub.models.storage.head_hint import default_head_name
+from midway_hub.models.storage.load_report import LoadedState
 
 if TYPE_CHECKING:
     from midway_hub.hub.sources import Resolved
@@ -32,7 +34,7 @@ if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork
 
 
-CHANGED_BY_ATTACHING = ("config", "load_report", "origins", "_loaded_samples", "_histories")
+CHANGED_BY_ATTACHING = ("config", "load_report", "origins", "loaded_state", "head_histories")
 
 
 @dataclass(frozen=True)
@@ -81,7 +83,7 @@ def with_default_head[N](
     network = cast("MidwayNetwork", net)
     original = network._replica_of or network  # a replica has no parameters to check a head against
     cache = _caches.setdefault(original.student, _HeadCache())
-    key = (*network._default_heads, task)
+    key = (*network.loaded_state.default_heads, task)
     with cache.lock:
         loaded = cache.heads.get(key)
         if loaded is None or loaded.network_state != _network_state(original, loaded.head):
@@ -98,10 +100,10 @@ def with_default_head[N](
         compilers[head] = compilers[network.student]
     view = _view(network)
     view._modules[f"{task}_head"] = head
-    view.__dict__.update(loaded.attributes, _default_heads={**network._default_heads, task: name})
+    view.__dict__.update(loaded.attributes)
     if should_warn:
         warn(
-            f"{_checkpoint_name(network)} has no flow head, so {name} estimates the flow. This is not the paper's "
+            f"{network_name(network)} has no flow head, so {name} estimates the flow. This is not the paper's "
             "head: it reads only pixels, and its flow says nothing about the encoder or the dynamics."
         )
     return cast(N, view)
@@ -112,12 +114,13 @@ def attach_default_head(net: MidwayNetwork, task: str, *, warn: Callable[[str], 
     view = with_default_head(net, task, warn=warn)
     if view is not net:
         net.add_module(f"{task}_head", view.heads[task].requires_grad_(True))
+        view.loaded_state = replace(view.loaded_state, default_heads=net.loaded_state.default_heads)
         net.__dict__.update({attribute: getattr(view, attribute) for attribute in CHANGED_BY_ATTACHING})
 
 
 def name_with_default_heads(net: Any, name: str) -> str:
     """Return what results call a network of some name: a view also names the heads that it adds."""
-    return " + ".join([name, *getattr(net, "_default_heads", {}).values()])
+    return " + ".join([name, *getattr(net, "loaded_state", LoadedState()).default_heads.values()])
 
 
 def _view(net: MidwayNetwork) -> MidwayNetwork:
@@ -149,14 +152,15 @@ def _load(
             reasons.append(f"The head in {files.source} was trained on other weights than this encoder's.")
             continue
         head = view.heads[task].eval().requires_grad_(False)
+        view.loaded_state = replace(view.loaded_state, default_heads={**net.loaded_state.default_heads, task: name})
         attributes = {attribute: getattr(view, attribute) for attribute in CHANGED_BY_ATTACHING}
         return _LoadedHead(head=head, files=files, attributes=attributes, network_state=_network_state(net, head))
 
-    checkpoint = registry.COMPLETED.get(name, _checkpoint_name(net))
+    checkpoint = registry.COMPLETED.get(name, network_name(net))
     advice = f"`{registry.COMPLETE_COMMAND} {checkpoint}` trains one, on a CPU."
-    if net._is_finetuned():
+    if net.is_finetuned():
         advice = f"Save this finetuned network, and train one with `{registry.COMPLETE_COMMAND} FOLDER`."
-    raise MissingHeadError(" ".join([f"{_checkpoint_name(net)} has no {task} head.", *dict.fromkeys(reasons), advice]))
+    raise MissingHeadError(" ".join([f"{network_name(net)} has no {task} head.", *dict.fromkeys(reasons), advice]))
 
 
 def _sources(net: MidwayNetwork, name: str, reasons: list[str], *, offline: bool | None) -> Iterator[Resolved]:
@@ -165,9 +169,9 @@ def _sources(net: MidwayNetwork, name: str, reasons: list[str], *, offline: bool
     from midway_hub.hub.errors import CorruptWeightsError, WeightsError
     from midway_hub.models.storage.resolving import resolve_part, resolve_published_head
 
-    cache_dir = net._download_options.get("cache_dir")
+    cache_dir = net.loaded_state.cache_dir
     if offline is None:
-        offline = net._download_options.get("local_files_only", False)
+        offline = net.loaded_state.local_files_only
     if name not in registry.COMPLETED:
         yield resolve_part(registry.RegisteredName(name), cache_dir=cache_dir, local_files_only=offline)
         return
@@ -184,8 +188,3 @@ def _sources(net: MidwayNetwork, name: str, reasons: list[str], *, offline: bool
         return
     if files is not None:
         yield files
-
-
-def _checkpoint_name(net: MidwayNetwork) -> str:
-    assert net.load_report is not None
-    return net.load_report.name

@@ -1,9 +1,12 @@
-"""The record of where a network's weights came from."""
+"""The records that loading gives a model: where its weights came from, and what it was like then."""
 
-from dataclasses import dataclass, field
-from typing import Any
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Self
 
 import torch
+from torch import Tensor
 
 from midway_hub.hub.sources import Resolved
 
@@ -33,3 +36,30 @@ class LoadReport(Resolved):
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "seconds": 0.0}  # so that caches which hash a pickle, as `datasets.map` does, are reused
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class LoadedState:
+    """What a model was like when it was loaded. A model that was built in memory has the defaults.
+
+    Attributes:
+        samples: A sample of the weights of each part, by its name; None for a part that was replaced.
+        processor: The settings of the base's image processor, without those of an adapter.
+        classes: Those of the checkpoint's classifier or segmentation head, if it has one.
+        adapter_files: The files of the processors that came with an adapter, by the attribute that they set.
+        cache_dir: As `from_pretrained` got it. Default heads need it, since they are loaded on first use.
+        local_files_only: Likewise.
+        default_heads: The names of those that `with_default_head` has added, by task.
+    """
+
+    samples: Mapping[str, Tensor | None] = field(default_factory=dict)
+    processor: Mapping[str, Any] | None = None
+    classes: tuple[str, ...] | None = None
+    adapter_files: Mapping[str, Path] = field(default_factory=dict)
+    cache_dir: str | Path | None = None
+    local_files_only: bool = False
+    default_heads: Mapping[str, str] = field(default_factory=dict)
+
+    def with_sample(self, part: str, sample: Tensor | None) -> Self:
+        """Return a copy for a model in which a part was replaced: by loaded weights with this sample, or by others."""
+        return replace(self, samples={**self.samples, part: sample})

@@ -28,14 +28,17 @@ from midway_hub.hub.weight_files import CONFIG, Shape, read_object, shapes_of
 from midway_hub.models.auto.global_state import quiet_loading
 from midway_hub.models.config import DEFAULT_LABELS, LABEL_KEYWORDS, MidwayConfig, checked_precision
 from midway_hub.models.encoders.config import FrozenEncoderConfig
-from midway_hub.models.encoders.frozen import AnyEncoder
+from midway_hub.models.encoders.frozen import AnyEncoder, config_for_encoder
 from midway_hub.models.encoders.importing import empty_encoder, includes_encoder, is_importable, load_encoder
+from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.heads.staleness import start_histories
+from midway_hub.models.layers.sampling import sample_weights
 from midway_hub.models.running.devices import checked_device, choose_device
 from midway_hub.models.running.precision import best_precision, explain_precision
 from midway_hub.models.storage.adapters import load_adapter, split_adapter
 from midway_hub.models.storage.attaching import attach_heads
-from midway_hub.models.storage.load_report import LoadReport
+from midway_hub.models.storage.load_report import LoadedState, LoadReport
 from midway_hub.models.storage.own_classes import (
     edited_classes,
     kept_rows,
@@ -45,7 +48,7 @@ from midway_hub.models.storage.own_classes import (
 )
 from midway_hub.models.storage.parts import map_tensors, stored_processor
 from midway_hub.models.storage.resolving import resolve, resolve_part
-from midway_hub.models.storage.states import restore_flags, submodule_state, weight_samples
+from midway_hub.models.storage.states import restore_flags, submodule_state
 from midway_hub.models.storage.weight_checks import StoredWeights, WeightsMismatchError, check_keys
 from midway_hub.registry import HeadSource
 
@@ -129,6 +132,7 @@ def load_model(
         device = device or mapped_device
         source = f"{name_or_path}@{revision}" if revision else str(name_or_path)
         model, files, info = _load_encoder_alone(model_class, source, class_names, weight_dtype, access, kwargs)
+        stored_classes = None
     else:
         selection = {name: kwargs.pop(name, None) for name in ("subfolder", "variant")}
         files = resolve(name_or_path, revision=revision, **selection, **access)
@@ -147,8 +151,8 @@ def load_model(
             dtype=weight_dtype,
             **kwargs,
         )
-        model._start_histories(stored.get("stale_heads", ()))
-        model._base_classes = _stored_classes(config, stored, model_class.labels_of)
+        model.head_histories = start_histories(model, stored.get("stale_heads", ()))
+        stored_classes = _stored_classes(config, stored, model_class.labels_of)
     model.name_or_path = model.config.name_or_path = os.fspath(name_or_path)  # which adapters record as their base
     model.load_report = LoadReport(
         **{name: value for name, value in vars(files).items() if name != "source"},
@@ -167,15 +171,19 @@ def load_model(
         _quantise(model)
 
     # Record the loaded state, which saving compares with, and apply the classes and the adapter.
-    model._loaded_samples = weight_samples(model.named_children())
-    if access.get("cache_dir") is not None or access.get("local_files_only"):
-        model._download_options = {name: access.get(name) for name in ("cache_dir", "local_files_only")}
+    model.loaded_state = LoadedState(
+        samples={name: sample_weights(part) for name, part in model.named_children()},
+        classes=stored_classes,
+        cache_dir=access.get("cache_dir"),
+        local_files_only=bool(access.get("local_files_only")),
+    )
     if class_names is not None:
         model._set_classes(class_names)
     model._prepare_segmentation(classes)
-    model._base_processor = model.image_processor.to_dict()
+    model.loaded_state = replace(model.loaded_state, processor=model.image_processor.to_dict())
     if adapter is not None:
-        load_adapter(model, adapter, adapter_name, access, has_names=class_names is not None)
+        adapter_files = load_adapter(model, adapter, adapter_name, access, has_names=class_names is not None)
+        model.loaded_state = replace(model.loaded_state, adapter_files=adapter_files)
     precision = explain_precision(target_device) if dtype == "best" else model.precision
     model.load_report = replace(model.load_report, precision=precision, seconds=time.perf_counter() - started)
     return model, info
@@ -338,6 +346,10 @@ def _load_encoder_alone(
     kwargs: dict[str, Any],
 ) -> tuple[Any, Resolved, dict[str, Any]]:
     """Build a network around another library's encoder. Return it with its source and its loading information."""
+    if not hasattr(model_class, "set_head"):
+        raise ValueError(
+            f"{source} is an external encoder; load it with MidwayNetwork, or load the backbone with its own library"
+        )
     if kwargs.get("_from_pipeline"):  # which passes the configuration that it has read from this encoder
         kwargs.pop("config", None)
     if model_class.labels_of == "video":
@@ -348,7 +360,10 @@ def _load_encoder_alone(
             raise ValueError(f"{name} does not apply to the external encoder {source}; omit it")
     check_config_keywords([name for name in kwargs if name not in NEED_STORED_WEIGHTS], source)
 
-    model = model_class._of_encoder(source, kwargs, access).eval()
+    external = load_external(source, **access)
+    model = build_with_encoder(
+        model_class, config_for_encoder(external, {"dynamics": False, **kwargs}), external
+    ).eval()
     if dtype != "auto":
         model.to(getattr(torch, dtype) if isinstance(dtype, str) else dtype)
     encoder = FrozenEncoderConfig.of(model.config.encoder)
@@ -360,6 +375,14 @@ def _load_encoder_alone(
         sha256={"encoder": str(encoder.sha256)},
     )
     return model, files, {"missing_keys": set(), "unexpected_keys": set(), "mismatched_keys": set(), "error_msgs": []}
+
+
+def build_with_encoder(model_class: Any, config: MidwayConfig, encoder: AnyEncoder) -> Any:
+    """Return `model_class(config, encoder)`, also for a subclass whose `__init__` takes only `config`."""
+    config.stored_weights = StoredWeights({}, "its encoder", strict=False, encoder_follows=True)
+    model = model_class(config)
+    model._weights_loaded(encoder)
+    return model
 
 
 def _quantise(model: Any) -> None:

@@ -13,8 +13,11 @@ from midway_hub._utils.messages import shown, some_of
 from midway_hub.media.labels import IGNORE
 from midway_hub.models.config import DEFAULT_LABELS, LABEL_KEYWORDS, MOST_LABELS, MidwayConfig
 from midway_hub.models.heads.base import build_head
-from midway_hub.models.heads.class_sets import distinct_colour
+from midway_hub.models.heads.class_sets import ClassSelection, checked_selection, distinct_colour
 from midway_hub.models.heads.guided import small_head_config
+from midway_hub.models.heads.segmentation import SegmentationHeadConfig
+from midway_hub.models.heads.staleness import stale_heads, start_histories
+from midway_hub.models.storage.default_heads import attach_default_head
 
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork
@@ -68,7 +71,7 @@ def set_classes(net: MidwayNetwork, names: tuple[str, ...]) -> None:
         stored = net.segmentation_head.config
         present = stored.class_set().names
         if names in (present, placeholders(len(present))):
-            net._reconfigure_segmentation(stored)  # `config.id2label` may have been overwritten
+            _reconfigure_head(net, stored)  # `config.id2label` may have been overwritten
             return
         if not stored.fine_classes and stored.selection is None:
             is_as_many = len(names) == len(present)
@@ -76,7 +79,7 @@ def set_classes(net: MidwayNetwork, names: tuple[str, ...]) -> None:
                 _rearrange_head(net, names, rows)
                 return
             if is_as_many:
-                net._reconfigure_segmentation(replace(stored, classes=names))
+                _reconfigure_head(net, replace(stored, classes=names))
                 return
 
     palette = tuple(map(distinct_colour, range(len(names))))
@@ -86,6 +89,21 @@ def set_classes(net: MidwayNetwork, names: tuple[str, ...]) -> None:
         others = {task: source for task, source in net.load_report.heads.items() if task != "segmentation"}
         net.load_report = replace(net.load_report, heads=others)
     logger.warning("the segmentation head for %d classes is newly initialised; train it before you use it", len(names))
+
+
+def select_classes(net: MidwayNetwork, classes: ClassSelection) -> None:
+    """Make some classes the default of `segment`, and so those of exports and of transformers' pipeline."""
+    attach_default_head(net, "segmentation")
+    net.require_head("segmentation")
+    _reconfigure_head(net, replace(net.segmentation_head.config, selection=checked_selection(classes)))
+
+
+def _reconfigure_head(net: MidwayNetwork, config: SegmentationHeadConfig) -> None:
+    """Change settings of the segmentation head that its weights do not depend on."""
+    net.segmentation_head.config = config
+    normalisation = net.config.head_normalisation
+    net.config = net.config.with_head("segmentation", config)
+    net.config.head_normalisation = normalisation
 
 
 def _has_users_head(net: MidwayNetwork) -> bool:
@@ -134,10 +152,10 @@ def _rearrange_head(net: MidwayNetwork, names: tuple[str, ...], rows: Mapping[in
     other = build_head("segmentation", config, net.config.feature_info).to(net.device, net.dtype)
     carry_weights(head, other, by_class, names, rows)
     other.initial_weights = None
-    stale = net._stale_heads()
+    stale = stale_heads(net)
     net.segmentation_head = other.train(net.training)
-    net._reconfigure_segmentation(config)
-    net._start_histories(stale)
+    _reconfigure_head(net, config)
+    net.head_histories = start_histories(net, stale)
 
 
 def stored_labels(stored: Mapping[str, Any]) -> tuple[str, ...]:

@@ -26,6 +26,7 @@ from midway_hub.models.encoders.frozen import AnyEncoder
 from midway_hub.models.encoders.importing import is_importable
 from midway_hub.models.encoders.published import WRAPPED
 from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.heads.staleness import stale_heads
 from midway_hub.models.layers.initialisation import SkipMetaInitialisation
 from midway_hub.models.storage.adapters import write_tags
 from midway_hub.models.storage.cards import renew_card
@@ -95,7 +96,7 @@ def save_model(
     write_credits(directory, merged(model.origins, [encoder_origin(source)] if source else []))
     if is_adapter:
         write_tags(model, directory)
-    elif model.saves_card or (model._stale_heads() and (directory / CARD).is_file()):
+    elif model.saves_card or (stale_heads(model) and (directory / CARD).is_file()):
         renew_card(directory)
 
 
@@ -121,12 +122,14 @@ def _stored_config(config: MidwayConfig, model: Any, directory: Path) -> MidwayC
     """Return `config` with what else loading has to know of a model, and without the absolute path of an encoder."""
     config = copy.deepcopy(config)
     config.update({"dtype": model.config.dtype, "architectures": model.config.architectures})
-    state = {"trainable": flags_to_store(model, model._frozen_by_default(config)), "stale_heads": model._stale_heads()}
+    state = {"trainable": flags_to_store(model, model._frozen_by_default(config)), "stale_heads": stale_heads(model)}
     for name, value in state.items():
         config.__dict__.pop(name, None)
         config.update({name: value} if value else {})
     if config.encoder is not None:
         config.encoder["source"] = relative_source(config.encoder["source"], directory)
+    else:
+        config.__dict__.pop("encoder_unfrozen", None)  # an encoder of the checkpoint's own starts trainable anyway
     return config
 
 

@@ -15,7 +15,6 @@ from midway_hub.models.config import MidwayConfig
 from midway_hub.models.encoders.importing import known_source, load_published, with_builtin_encoder
 from midway_hub.models.encoders.published import WRAPPED, PublishedMixin
 from midway_hub.models.encoders.vit import MidwayEncoder
-from midway_hub.models.layers.sampling import differs_from_sample, sample_weights
 from midway_hub.models.storage.wrappers import unwrapped, unwrapped_keys
 
 
@@ -92,20 +91,6 @@ def _has_other_parts(net: nn.Module, state: Mapping[str, Tensor], prefix: str) -
 def submodule_state[T](state: Mapping[str, T], prefix: str) -> dict[str, T]:
     """Return the entries whose keys start with a prefix, without it."""
     return {key.removeprefix(prefix): value for key, value in state.items() if key.startswith(prefix)}
-
-
-def weight_samples(parts: Iterable[tuple[str, nn.Module]]) -> dict[str, Tensor]:
-    """Return a few values of the weights of each named module."""
-    return {name: sample_weights(part) for name, part in parts}
-
-
-def differs_from_samples(net: Any, samples: Mapping[str, Tensor]) -> bool:
-    """Return whether a network's weights differ from their `weight_samples` by more than their precision."""
-    for name, part in net.named_children():
-        loaded = samples.get("teacher" if name == "student" and getattr(net, "kept_teacher", False) else name)
-        if loaded is not None and differs_from_sample(part, loaded):
-            return True
-    return False
 
 
 def flags_to_store(net: nn.Module, frozen_by_default: Iterable[nn.Module]) -> dict[str, bool]:

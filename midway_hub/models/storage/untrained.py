@@ -97,7 +97,7 @@ def _complete_state(
             state.update(load_published(published).state_dict(prefix=f"{prefix}student."))
         if "student" not in parts or published_weights(published).matches(submodule_state(state, f"{prefix}student.")):
             net.config.encoder_source = published.source
-            if not net.student.is_unfrozen:
+            if not net.config.encoder_unfrozen:
                 net.student.requires_grad_(False)  # as in the network that the state comes from
     if parts.isdisjoint(f"{task}_head" for task in heads):
         for task in net.heads.keys() & heads:

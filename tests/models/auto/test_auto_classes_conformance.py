@@ -101,7 +101,7 @@ def segmenter_case():
     class Case(model_case(model_class, OURS | {"segmentation_head": HEAD}, IMAGES, 1 + PATCHES, labels=(2, 32, 32))):
         def check_training_gradient_checkpointing(self, *args, **kwargs):
             # It exempts only frozen weights. The dynamics stay trainable, as in the optimizers of stored runs.
-            with patch.object(model_class, "_unused_parts", lambda net: [net.dynamics]):
+            with patch.object(model_class, "unused_parts", lambda net: [net.dynamics]):
                 super().check_training_gradient_checkpointing(*args, **kwargs)
 
     return Case

@@ -233,7 +233,7 @@ def test_loading_with_classes_attaches_the_default_head():
     complete()
     net = MidwayNetwork.from_pretrained("midway_vits", classes=["car"])
     assert net.segment(torch.randn(1, 3, 48, 64)).classes == ("car", "other")
-    assert not net._is_finetuned()
+    assert not net.is_finetuned()
 
 
 def test_pipeline_names_the_classes_of_the_default_head():

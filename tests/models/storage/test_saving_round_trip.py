@@ -382,6 +382,34 @@ def test_head_that_was_left_behind_is_refused(kind, checkpoints, tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore:Training the encoder")
+@pytest.mark.matrix
+@pytest.mark.parametrize("way", ["unfreeze_encoder", "requires_grad_", "one block", "matrices"])
+@pytest.mark.parametrize("kind", ["ema", "shared", "published"])
+def test_head_stays_refused_after_freezing_again(kind, way, checkpoints, tmp_path):
+    net = MidwayNetwork.from_pretrained(checkpoints[kind]).requires_grad_(False)
+    if way == "one block":
+        net.encoder().blocks[-1].requires_grad_(True)
+    elif way == "matrices":
+        for parameter in net.unfreeze_encoder().parameters():
+            parameter.requires_grad_(parameter.ndim == 2)
+    else:
+        getattr(net, way)()
+    loaded = reloaded(encoder_step(net).requires_grad_(False), tmp_path)
+    with pytest.raises(IncompatibleHeadError, match="segmentation"):
+        loaded.segment(PIXELS)
+
+
+@pytest.mark.parametrize("kind", ["ema", "shared", "published"])
+def test_frozen_head_in_a_loss_is_not_refused(kind, checkpoints, tmp_path):
+    net = MidwayNetwork.from_pretrained(checkpoints[kind]).requires_grad_(True)
+    net.segmentation_head.requires_grad_(False)
+    before = net.segment(PIXELS).logits
+    after = step(net).requires_grad_(False).segment(PIXELS).logits
+    assert not torch.allclose(after, before)
+    assert_close(reloaded(net, tmp_path).segment(PIXELS).logits, after)
+
+
+@pytest.mark.filterwarnings("ignore:Training the encoder")
 @pytest.mark.parametrize("case", ["untouched encoder", "frozen head in the loss", "merged adapter"])
 def test_head_that_still_fits_runs(case, checkpoints, tmp_path):
     net = MidwayNetwork.from_pretrained(checkpoints["shared"])
@@ -392,6 +420,11 @@ def test_head_that_still_fits_runs(case, checkpoints, tmp_path):
     if case == "frozen head in the loss":
         step(net)
     assert_close(reloaded(net, tmp_path).segment(PIXELS).logits, net.segment(PIXELS).logits)
+
+
+def test_rounding_twice_leaves_no_head_behind(checkpoints, tmp_path):
+    net = MidwayNetwork.from_pretrained(checkpoints["shared"]).requires_grad_(False).half().bfloat16()
+    assert reloaded(net, tmp_path).segment(PIXELS).classes == HEAD["classes"]
 
 
 @pytest.mark.parametrize("kind", ["ema", "shared"])
