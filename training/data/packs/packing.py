@@ -153,7 +153,7 @@ def find_videos(videos: StrPath | Sequence[StrPath], out: Path) -> list[tuple[st
         if path.is_dir() and out.resolve().is_relative_to(path.resolve()):
             raise PackError(f"the output {out} is inside the input folder {path}; choose another with -o")
 
-    sources = find_clips(inputs, kinds=("video",))
+    sources = find_clips(inputs, kinds=["video"])
     name = ", ".join(map(str, inputs))
     if str(sources.left_out):
         logger.warning("%s: %s", name, sources.left_out)
