@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Self
+from typing import Self, cast
 
 import torch
 import torch.nn.functional as F
@@ -47,7 +47,8 @@ class FeatureMap:
     @classmethod
     def of_encoded(cls, encoded: EncodedFrame, frames: Tensor) -> list[Self]:
         """Do as `of_encoder` for frames (B, 3, H, W), given the result of `encode_frames`."""
-        layers = torch.stack(encoded.net.encode(encoded, layers=feature_blocks(encoded.net)).layers, 1)
+        net = cast(MidwayNetwork, encoded.net)
+        layers = torch.stack(net.encode(encoded, layers=feature_blocks(net)).layers, 1)
         layers = layers.float().to(frames.device)
         layers = F.normalize(layers - layers.mean((3, 4), keepdim=True), dim=2)
         features = F.normalize(layers.flatten(1, 2), dim=1)
