@@ -17,6 +17,7 @@ from midway_hub.inference.actions.examples import read_examples
 from midway_hub.inference.actions.result import ClassificationResult
 from midway_hub.inference.core.array_result import ArrayResult
 from midway_hub.inference.core.collecting import reporter
+from midway_hub.inference.core.file_guards import named_paths
 from midway_hub.inference.core.models import Device, Dtype, Model, model_for
 from midway_hub.inference.core.sizes import Size
 from midway_hub.inference.core.stored_models import StoredModel
@@ -107,7 +108,9 @@ def embed_clip(
         for _, clip, row in embedded:
             origins.append(clip.origin(clip.numbers[0]))
             rows.append(row)
-    return ArrayResult.of(rows[0] if clips.is_single and not window else np.stack(rows), origins, name)
+    result = ArrayResult.of(rows[0] if clips.is_single and not window else np.stack(rows), origins, name)
+    result._inputs = named_paths(source)
+    return result
 
 
 def classify(
@@ -223,4 +226,5 @@ def classify(
         model=name,
         _windows=windows,
         _is_one_video=len(clips.entries) == 1,
+        _other_inputs=named_paths(source, None if labelled is None else [examples, *labelled.paths]),
     )

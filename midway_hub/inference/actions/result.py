@@ -4,6 +4,7 @@ import io
 import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from PIL import Image
 from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub.inference.actions.classifier import ClipClassifier
 from midway_hub.inference.actions.drawing import draw_caption, draw_probabilities
+from midway_hub.inference.core.file_guards import clip_files
 from midway_hub.inference.masks.printable_names import drawable_names
 from midway_hub.media.clip import Clip, FrameOrigin
 from midway_hub.media.outputs import PICTURE_SUFFIXES, check_places, output_suffix, save_picture
@@ -38,6 +40,7 @@ class ClassificationResult:
     model: str
     _windows: Sequence[Clip]
     _is_one_video: bool
+    _other_inputs: Sequence[Path] = ()  # lists and examples, which `save` must not replace either
 
     @property
     def names(self) -> dict[int, str]:
@@ -102,7 +105,8 @@ class ClassificationResult:
         """
         out = Path(path).expanduser()
         suffix = self.check_suffix(out, is_one_video=self._is_one_video)
-        check_places({file for clip in self._windows for file in clip.files}, [out])
+        files = {file for clip in self._windows for file in clip.files}
+        check_places(chain(files, clip_files(self._other_inputs)), [out])
         if suffix == ".csv":
             columns = ("file", "start", "end", "label")
             rows = self.rows()

@@ -22,6 +22,7 @@ from midway_hub.media.clip import FrameOrigin, Reading
 from midway_hub.media.identity import InputFiles
 from midway_hub.media.image_clips import SingleImage
 from midway_hub.media.inputs import open_clip
+from midway_hub.media.outputs import check_not_inputs
 from midway_hub.models.provenance import LatentOrigin
 
 
@@ -85,6 +86,7 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
     origins: Sequence[FrameOrigin] = ()
     model = ""
     _layout: LatentLayout | None = None
+    _inputs: Sequence[Path] = ()  # what the function was given, such as a table of clips; selections lack it
 
     @classmethod
     def of(
@@ -141,13 +143,14 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
 
         Raises:
             FileNotFoundError: Its folder does not exist.
-            ValueError: The extension is unsupported.
+            ValueError: The extension is unsupported, or the path is that of an input.
         """
         out = Path(path).expanduser()
         has_time_axis = self.ndim > (1 if self._layout is None else 2)
         has_origins = (len(self) if has_time_axis else 1) == len(self.origins)
         is_table = has_origins and self._layout is None and self.ndim in (1, 2)
         self.check_path(out, TABLES if is_table else (".npz",) if has_origins else ())
+        check_not_inputs(self._inputs, [out])
         if out.suffix == ".npy":
             save_npy(out, np.asarray(self))
             return out

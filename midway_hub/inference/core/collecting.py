@@ -116,10 +116,10 @@ def reported[T](results: Iterable[T], clip: Clip, task: str, progress: bool | Pr
         yield from with_progress(results, task, clip.count, progress)
 
 
-def with_model_name[R: Result](results: Generator[R], model: str) -> Generator[R]:
-    """Pass results on, with the name of their model."""
+def with_model_name[R: Result](results: Generator[R], model: str, **fields: Any) -> Generator[R]:
+    """Pass results on, with the name of their model and any further fields that all of them share."""
     with closing(results):
-        yield from (replace(result, model=model) for result in results)
+        yield from (replace(result, model=model, **fields) for result in results)
 
 
 def collect_results[R: Result](

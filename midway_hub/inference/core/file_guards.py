@@ -1,5 +1,6 @@
 """Keep a command from replacing the files that it reads, and files whose names the user has not given."""
 
+import os
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -20,6 +21,13 @@ def clip_files(clips: Iterable[str | Path]) -> Iterator[Path]:
     for clip in map(Path, clips):
         yield clip
         yield from files_in(clip)
+
+
+def named_paths(*arguments: object) -> tuple[Path, ...]:
+    """Return the existing paths among a function's arguments and their lists, which its result must not replace."""
+    items = (item for each in arguments for item in (each if isinstance(each, list | tuple) else [each]))
+    texts = (os.path.expanduser(item) for item in items if isinstance(item, str | os.PathLike))  # noqa: PTH111  # any text
+    return tuple(Path(text).absolute() for text in texts if os.path.lexists(text))
 
 
 def model_files(*names: str | Path | None) -> Iterator[Path]:

@@ -7,6 +7,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from numbers import Integral
 from pathlib import Path
 from typing import Any, ClassVar, Self
@@ -39,6 +40,7 @@ class Result(ABC):
     _source: Clip | Frame
     _has_time_axis: bool
     _sliced_from: Clip | None = None  # the frames of the whole result, if this is a slice
+    _other_inputs: Sequence[Path] = ()  # lists, masks and points, which `save` must not replace either
 
     _ARRAYS: ClassVar[tuple[str, ...]]  # names of the per-frame arrays, the main one first; others may be None
     _FORMATS: ClassVar[tuple[str, ...]] = (".npz",)  # that `_save_arrays` takes; the empty one stands for a folder
@@ -116,7 +118,7 @@ class Result(ABC):
             ValueError: The extension is unsupported, or the path is that of an input.
         """
         out = Path(path).expanduser()
-        check_places(self._source.files, [out])
+        self._check_output(out)
         look = self._checked_look(style)
         suffix = output_suffix(path)
         if suffix in self._formats():
@@ -144,6 +146,10 @@ class Result(ABC):
         file = io.BytesIO()
         image.save(file, "PNG")
         return file.getvalue()
+
+    def _check_output(self, out: Path) -> None:
+        """Raise the errors of `check_places`."""
+        check_places(chain(self._source.files, self._other_inputs), [out])
 
     def _checked_look(self, style: Mapping[str, Any]) -> Any:
         """Do as `_look`; a TypeError for an unknown option lists the known ones."""

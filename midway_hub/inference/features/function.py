@@ -13,6 +13,7 @@ from midway_hub._utils.progress import Progress
 from midway_hub.batching import Batcher, Pairing
 from midway_hub.inference.core.array_result import ArrayResult, LatentLayout
 from midway_hub.inference.core.collecting import MemoryBudget, collect_results, collect_rows, reported, streams
+from midway_hub.inference.core.file_guards import named_paths
 from midway_hub.inference.core.models import Device, Dtype, Model, model_for
 from midway_hub.inference.core.pairs import first_frames, is_one_pair, open_pairs
 from midway_hub.inference.core.sizes import FeatureSize, Size, feature_size, of_one_clip
@@ -82,7 +83,11 @@ def embed(
     compute = partial(features_of_frames, net, feature_processor(net, size), FeatureOptions(), batcher)
     embeddings = (_row(frame, rows, "the embedding", name) for frame, rows in batcher.map_clip(compute, clip))
     rows = reported(embeddings, clip, "embed", progress)
-    return rows if stream else collect_rows(rows, clip, single=isinstance(clip, SingleImage))
+    if stream:
+        return rows
+    result = collect_rows(rows, clip, single=isinstance(clip, SingleImage))
+    result._inputs = named_paths(source)
+    return result
 
 
 @streams(ArrayResult)

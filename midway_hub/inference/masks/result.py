@@ -40,6 +40,7 @@ class SegmentationResult(Result):
     _head: Classes
     _uncertainty: np.ndarray | list[np.ndarray] | None = None  # shaped like `labels`; see `soft_masks`
     _explained: Mapping[str, float] | None = None  # of moving objects in some frames: `shares_explained_by` their masks
+    _examples: Path | None = None  # the folder of labelled images that the head was fitted to
 
     _ARRAYS = ("labels", "confidence", "_uncertainty")
     _FORMATS = (".npz", *OBJECT_SUFFIXES, "")
@@ -144,7 +145,7 @@ class SegmentationResult(Result):
         if cutout is False and images is None:
             return super().save(path, **style)
         self._checked_look(style)
-        check_places(self._source.files, [out])
+        self._check_output(out)
         clip = self._source if isinstance(self._source, Clip) else None
         folder = Path(images).expanduser() if isinstance(images, str | os.PathLike) else out
         if len(self._source.files) > 1 and folder.resolve() in {file.parent.resolve() for file in self._source.files}:
@@ -165,6 +166,13 @@ class SegmentationResult(Result):
         rows = [self[0]] if suffix == ".png" else rows
         deque(with_cutouts(rows, clip, files, None if suffix else out, cutout, sound=sound), maxlen=0)
         return out
+
+    def _check_output(self, out: Path) -> None:
+        super()._check_output(out)
+        if self._examples is not None and self._examples.is_dir():
+            from midway_hub.segmentation.labels.folder import check_not_examples  # its package imports the network
+
+            check_not_examples(self._examples, [out])
 
     @property
     def _frame_uncertainty(self) -> np.ndarray | None:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import chain, islice
+from pathlib import Path
 from typing import Any, Literal, get_args
 
 import numpy as np
@@ -16,13 +17,14 @@ from midway_hub._utils.iterators import with_keys
 from midway_hub._utils.progress import Progress
 from midway_hub.batching import Batcher, check_batch
 from midway_hub.inference.core.collecting import collect_results, reported, reporter, streams, with_model_name
+from midway_hub.inference.core.file_guards import named_paths
 from midway_hub.inference.core.models import Device, Dtype, Model, model_for, model_name
 from midway_hub.inference.core.sizes import Size, of_one_clip, short_side
 from midway_hub.inference.masks.drawing import Objects
 from midway_hub.inference.masks.keyframes import propagate_by_keyframes
 from midway_hub.inference.masks.result import SegmentationResult
 from midway_hub.inference.masks.spacing import PROPAGATION_INTERVAL, clip_keyframes
-from midway_hub.inference.objects.prompts import Schedule, read_prompts, schedule_prompts
+from midway_hub.inference.objects.prompts import Schedule, read_prompts, schedule_prompts, split_mask_path
 from midway_hub.inference.objects.tracker import ObjectTracker
 from midway_hub.inference.points.function import query_positions
 from midway_hub.media.bars import NO_BARS, Bars, bars_of, uncropped, without_bars
@@ -277,7 +279,9 @@ def propagate(
     net, name = model_for(model, device=device, dtype=dtype, offline=offline)
     with reporter(progress) as report:
         objects = _predict(net, clip, options, report)
-    results = with_model_name(reported(objects, clip, "propagate", progress), name)
+    masks = mask if isinstance(mask, list | tuple) else [mask]
+    inputs = named_paths(source, [split_mask_path(each)[0] for each in masks if isinstance(each, str | Path)])
+    results = with_model_name(reported(objects, clip, "propagate", progress), name, _other_inputs=inputs)
     return results if stream else collect_results(results, clip)
 
 

@@ -14,6 +14,7 @@ from midway_hub._utils.progress import Progress
 from midway_hub.batching import Batcher, check_batch
 from midway_hub.batching.workers import with_workers
 from midway_hub.inference.core.collecting import collect_results, reported, streams, with_model_name
+from midway_hub.inference.core.file_guards import named_paths
 from midway_hub.inference.core.models import Device, Dtype, Model, get_model, model_for, model_name, prepared_for
 from midway_hub.inference.core.sizes import Size, short_side
 from midway_hub.inference.points.queries import query_points, spread_points
@@ -190,7 +191,8 @@ def track(
         net, name = prepared_for("flow", net, name)
     encoder = None if features is None else get_model(features, **loading)[0]
 
-    results = with_model_name(reported(_predict(net, encoder, clip, options), clip, "track", progress), name)
+    tracked = reported(_predict(net, encoder, clip, options), clip, "track", progress)
+    results = with_model_name(tracked, name, _other_inputs=named_paths(source, points, mask))
     return results if stream else collect_results(results, clip)
 
 

@@ -4,12 +4,14 @@ from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any, Literal
 
 from midway_hub._utils.progress import Progress
 from midway_hub.batching import Batcher
 from midway_hub.batching.workers import map_with_workers, with_workers
 from midway_hub.inference.core.collecting import collect_results, reported, streams, with_model_name
+from midway_hub.inference.core.file_guards import named_paths
 from midway_hub.inference.core.models import (
     Device,
     Dtype,
@@ -133,7 +135,12 @@ def segment(
     )
     net, name = prepared_for("segmentation", net, name, offline=offline if offline or is_ours else None)
 
-    results = with_model_name(reported(_predict(net, clip, options), clip, "segment", progress), name)
+    results = with_model_name(
+        reported(_predict(net, clip, options), clip, "segment", progress),
+        name,
+        _other_inputs=named_paths(source),
+        _examples=None if examples is None else Path(examples).expanduser().absolute(),
+    )
     return results if stream else collect_results(results, clip, single=isinstance(clip, SingleImage))
 
 
