@@ -37,7 +37,8 @@ def convert_pickle(file: Path, out: Path | None = None, *, overwrite: bool = Fal
         if isinstance(contents, PickledNetwork):
             return _write_network(contents, out or Path(file.stem), overwrite=overwrite)
         out = out or Path(f"{file.stem}.npz")
-        check_not_inputs([file], [out])
+        if overwrite:  # otherwise any existing file is refused
+            check_not_inputs([file], [out])
         return _write_results(contents, out, overwrite=overwrite)
     except (AttributeError, KeyError, TypeError, RuntimeError) as error:
         raise ConversionError(f"{file} has unexpected contents, and nothing was written: {error}") from error
