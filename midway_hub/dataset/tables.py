@@ -137,7 +137,7 @@ class _FileIndex:
             return equal
         candidates: list[ExtractedFile] = []
         for spelling in {path, with_hashed_folders(path)} if self._has_listed_paths else {path}:
-            whole, *shorter = endings(spelling) or [""]
+            whole, *shorter = endings(spelling)
             candidates += self._by_ending.get((whole, part), ())
             candidates += (file for ending in shorter for file in self._by_whole_path.get((ending, part), ()))
         return [*{id(file): file for file in candidates}.values()]

@@ -57,7 +57,7 @@ def with_hashed_folders(path: str) -> str:
 def endings(path: str) -> list[str]:
     """Return a normal path without any leading `../`, and then without one more folder at a time."""
     parts = [part for part in path.split("/") if part != ".."]
-    return ["/".join(parts[start:]) for start in range(len(parts))]
+    return ["/".join(parts[start:]) for start in range(len(parts))] or [path]
 
 
 def may_be_same_clip(first: str, second: str) -> bool:

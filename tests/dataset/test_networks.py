@@ -42,6 +42,7 @@ def assert_same_item(item, expected):
         ("features a.mp4 --motion --size 32 --end 1", None),
         ("features frames --motion --size 32 --stretch --frame-rate 30 --sample-fps 15", None),
         ("features frames --motion --size 32", None),
+        ("features frames --size 32 --frame-rate 24", None),
         ("motion a.mp4 --size 32 --every 2 --gap 3 --format parquet", None),
     ],
 )
