@@ -22,7 +22,7 @@ def accepted_inputs(reading: Reading, *, motion: bool) -> tuple[Accepted, ...]:
     """Return what `features` takes. Photos are numbered too, so images are frames only if an option concerns time."""
     if motion:
         return MOTION
-    return (*FILES, "part", "frames" if reading.concerns_time else "listed frames")
+    return (*FILES, "part", "missing", "frames" if reading.concerns_time else "listed frames")
 
 
 def find_inputs(inputs: Inputs, reading: Reading, *, motion: bool) -> Sources:

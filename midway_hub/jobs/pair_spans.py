@@ -28,7 +28,7 @@ class PairSpans:
             return
         intervals = np.diff([clip.time(number) for number in range(clip.numbers[0], clip.numbers[-1] + 1)])
         self._rates.add(constant_rate(intervals))
-        self._range.add(clip.files[0].name, spans)
+        self._range.add(clip.files[0].name if clip.files else "the clip", spans)
         if self._range.is_uneven:
             logger.warning(
                 "pairs of frames span %s, so the same motion gives different latents; %s",

@@ -40,7 +40,7 @@ Inputs = StrPath | Sequence[StrPath]
 
 FILES: tuple[Accepted, ...] = ("image", "video")
 CLIPS: tuple[Accepted, ...] = ("video", "frames")
-MOTION: tuple[Accepted, ...] = (*CLIPS, "pair", "part")
+MOTION: tuple[Accepted, ...] = (*CLIPS, "pair", "part", "missing")
 PAIRS: tuple[Accepted, ...] = (*CLIPS, "pair", "listed pairs")
 TABLE_ROWS: tuple[Accepted, ...] = ("part", "missing")  # what the tables of embeddings take besides
 

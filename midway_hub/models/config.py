@@ -211,8 +211,6 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, PreTrainedConfig):
         arguments = locals()
         for name in _DEFAULTS:
             setattr(self, name, arguments[name])
-        if isinstance(levels, list | tuple):
-            self.levels = _level_blocks(levels, depth)
 
         # The parts are stored as plain data, so that transformers can save and compare them.
         self.encoder = None if encoder is None else FrozenEncoderConfig.of(encoder).to_dict()
@@ -224,6 +222,8 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, PreTrainedConfig):
 
         for alias in self.attribute_map.keys() & kwargs.keys():
             self._set_by_alias(alias, kwargs.pop(alias))
+        if isinstance(levels, list | tuple):
+            self.levels = _level_blocks(levels, self.depth)
         self.check_values()
         _check_labels_and_precision(kwargs)
 

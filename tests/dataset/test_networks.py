@@ -64,6 +64,13 @@ def test_frames_in_memory_take_their_rate(net, inputs, tmp_path):
         windows.extract(frames, net=net)
 
 
+def test_origins_of_frames_without_times_count_24_a_second(net, inputs, tmp_path):
+    extract_features(net, inputs / "frames", tmp_path, motion=True, **SMALL)
+    table = mh.load_motion(tmp_path)
+    assert torch.tensor(table.timestamps).isnan().all()
+    assert table.latents[0].origins[3].time == 3 / 24
+
+
 def test_item_has_the_stored_precision(net, inputs, tmp_path):
     extract_features(copy.deepcopy(net).half(), inputs / "a.mp4", tmp_path, **SMALL)
     data = mh.FeatureDataset(tmp_path)

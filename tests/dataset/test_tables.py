@@ -238,6 +238,27 @@ def test_rerun_follows_a_clip_to_another_class(net):
     assert len(extract_features(net, "clips/jump", "features", **SMALL).skipped) == 1
 
 
+@pytest.mark.parametrize("motion", [False, True])
+def test_incomplete_download_is_extracted(net, motion):
+    write_clip("train/here_000001_000002.mp4", 2)
+    table = write("train.csv", f"{KINETICS}yoga,gone,0,10,train\nzumba,here,1,2,train\n")
+    result = extract_features(net, table, "features", motion=motion, **SMALL)
+    assert (len(result.done), len(result.failed)) == (1, 1)
+    assert "gone" in result.failed[0].reason
+    assert labelled(mh.FeatureDataset("features", table=table, skip_missing=True)) == [(2, "zumba")]
+
+
+@pytest.mark.parametrize("overwrite", [False, True])
+def test_deleted_videos_keep_their_features(net, overwrite):
+    write_clip("a.mp4", 2)
+    extract_features(net, write("list.txt", "a.mp4\n"), "features", **SMALL)
+    Path("a.mp4").unlink()
+    write_clip("b.mp4", 3, seed=1)
+    table = write("list.txt", "a.mp4\nb.mp4\n")
+    assert len(extract_features(net, table, "features", overwrite=overwrite, **SMALL).done) == 1
+    assert lengths(mh.FeatureDataset("features", table=table)) == [2, 3]
+
+
 def test_old_parts_are_left_out(net):
     write_clip("a.mp4", 20)
     for boundary in (1.5, 0.5):

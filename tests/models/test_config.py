@@ -156,3 +156,8 @@ def test_heads_of_absent_parts_need_not_fit(absent):
     assert MidwayConfig(embed_dim=128, num_heads=4, **absent).backward_heads == 6
     with pytest.raises(ValueError, match="backward_heads 6"):
         MidwayConfig(embed_dim=128, num_heads=4)
+
+
+def test_fractional_levels_follow_an_aliased_depth():
+    levels = (0.75, 0.5, 0.25)
+    assert MidwayConfig(num_hidden_layers=24, levels=levels).levels == MidwayConfig(depth=24, levels=levels).levels

@@ -25,7 +25,6 @@ FORMATS: tuple[Format, ...] = get_args(Format)
 FileFormat = Format | Literal["npy"]  # a .npy file has one array and no metadata, so folders cannot use it
 
 _BLOCK = 1 << 22
-_SMALLEST_BUFFER = 2  # bytes; without a buffer, a read stops after 2 GiB
 MAX_HEADER_BYTES = 100_000_000  # the limit of the safetensors format
 ROW_GROUP_BYTES = 1 << 26  # about as much as readers of a parquet file take at a time
 _CODES = {"float16": "F16", "float32": "F32", "float64": "F64", "int64": "I64", "uint8": "U8"}
@@ -256,7 +255,7 @@ def read_rows(path: Path, layout: Layout, rows: Mapping[str, slice]) -> dict[str
 
     # The library would map the whole file, which a limit on virtual memory forbids, and read far ahead.
     arrays = {}
-    with path.open("rb", buffering=_SMALLEST_BUFFER) as file:
+    with io.BufferedReader(io.FileIO(path), buffer_size=1) as file:  # a raw read would stop after 2 GiB
         for name, selection in rows.items():
             (length, *row_shape), code, offset = layout[name]
             start, stop, _ = selection.indices(length)

@@ -25,6 +25,7 @@ from midway_hub.inference.features.folders import (
 from midway_hub.inference.features.patch_table import PatchTable
 from midway_hub.media.clip import FrameOrigin
 from midway_hub.media.sources import StrPath
+from midway_hub.media.video.images import FOLDER_FPS
 from midway_hub.models.config import WARP_PREDICTORS
 from midway_hub.models.provenance import REGISTERED
 
@@ -136,7 +137,8 @@ class MotionTable:
     Attributes:
         sources: For each of the n rows, the name of its clip, or `A--B` for two images.
         pairs: (n, 2) int64, numbers of the source frame and the target frame.
-        timestamps: (n, 2) float64, their times in seconds since the first frame; 0 for images.
+        timestamps: (n, 2) float64, their times in seconds since the first frame; 0 for images, and NaN for frames
+            that were read without a rate.
         latents: (n, M, Dm) by level, coarse to fine. They and their selections know their pairs, for `rollout`.
         parts: As in the table of `load_features`.
     """
@@ -178,7 +180,8 @@ def load_motion(folder: StrPath, *, level: int | None = None) -> MotionTable:
     # What the latents record of their pairs
     sources = _sources(files, counts)
     paths = {file.source: Path(file.source) for file in files}
-    firsts = zip(sources, pairs[:, 0].tolist(), timestamps[:, 0].tolist(), strict=True)
+    times = np.where(np.isnan(timestamps[:, 0]), pairs[:, 0] / FOLDER_FPS, timestamps[:, 0])
+    firsts = zip(sources, pairs[:, 0].tolist(), times.tolist(), strict=True)
     origins = [FrameOrigin(paths[source], frame, time) for source, frame, time in firsts]
     by_file = zip(files, np.split(pairs, np.cumsum(counts[:-1], dtype=int)), strict=True)
     layouts = [latent_layout_of(file.settings, rows, levels[-1]) for file, rows in by_file]
