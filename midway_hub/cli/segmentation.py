@@ -362,7 +362,7 @@ def propagate(
     if out is None:
         default = Path("propagation.mp4")
         out = str(default)
-    inputs = [source, *(split_mask_path(each)[0] for each in mask or ()), *model_files(model)]
+    inputs: list[str | Path] = [source, *(split_mask_path(each)[0] for each in mask or ()), *model_files(model)]
     check_places(inputs, [out])
     check_not_inputs(inputs, [outputs.cutout, *outputs.tracks])  # these may be inside a new output folder
     options = replace(options, mask=None, box=None, points=None, prompts=options.all_prompts)  # read them only once
