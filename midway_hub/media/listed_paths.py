@@ -8,10 +8,10 @@ import posixpath
 import re
 import unicodedata
 from collections.abc import Sequence
-from os.path import commonprefix
 
 from midway_hub._utils.files.hashes import hashed_name
 from midway_hub.media.path_lists import unescaped
+from midway_hub.media.splits import shared_parts
 
 LISTED_PATH = "listed_path"  # key of a file's metadata
 DIGEST_DIGITS = 8  # for a folder of an absolute path
@@ -42,7 +42,7 @@ def listed_paths(written: Sequence[str], names: Sequence[str]) -> list[str]:
     paths = [posixpath.join(folder, name) for folder, name in zip(folders, names, strict=True)]
 
     # Absolute paths begin with the last folder that they share, so that the dataset may move.
-    shared = commonprefix([folder.split("/") for folder in {*folders} if _ABSOLUTE.match(folder)])  # noqa: RUF071
+    shared = shared_parts(folder.split("/") for folder in {*folders} if _ABSOLUTE.match(folder))
     depth = max(len(shared) - 1, 0)
     paths = [unicodedata.normalize("NFC", path) for path in paths]
     return [with_hashed_folders("/".join(path.split("/")[depth:])) if _ABSOLUTE.match(path) else path for path in paths]

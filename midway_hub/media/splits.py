@@ -1,10 +1,10 @@
 """Recognise a dataset's training, validation and test splits, and keep the held-out ones out of training."""
 
 import logging
-import os
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from itertools import takewhile
 from pathlib import Path, PurePath
 
 from midway_hub._utils.files.listing import folders
@@ -61,13 +61,19 @@ def names_splits(values: Iterable[str]) -> bool:
     return is_plain or any(split_of(value) in ("val", "test") for value in distinct)
 
 
+def shared_parts(paths: Iterable[Sequence[str]]) -> list[str]:
+    """Return the leading components that all paths have in common."""
+    columns = zip(*paths, strict=False)
+    return [column[0] for column in takewhile(lambda column: len(set(column)) == 1, columns)]
+
+
 def splits_of_folders(folders: Sequence[PurePath]) -> list[str]:
     """Return the split that each of some folders lies in, below the folder that they share; empty for none.
 
     A name such as `test_drive` may be that of a video. It names a split only beside one like `train_drive`.
     """
     distinct = {folder: folder.parts for folder in set(folders)}
-    shared = len(os.path.commonprefix([*distinct.values()]))  # noqa: RUF071  # of parts, not characters
+    shared = len(shared_parts(distinct.values()))
     named = {}  # the split and the other words of each name, by the parts of its path
     for path in {parts[: depth + 1] for parts in distinct.values() for depth in range(shared, len(parts))}:
         words = re.findall(r"[^\W\d_]+", path[-1].lower())
