@@ -8,9 +8,7 @@ import numpy as np
 import torch
 
 from midway_hub._utils.files.json import load_json
-from midway_hub._utils.warnings import warn_user
 from midway_hub.inference.features.folders import LATENTS, PAIR_TIMES, ExtractedFile, grid_of, levels_of
-from midway_hub.media.time_steps import StepRange, constant_rate, rate_advice, usual_range
 
 LAYER = "layer_"  # begins the name of each further block's array
 OTHER_KEYS = ("source", "grid", "part", "row", "label")  # of an item, which are no arrays of a file
@@ -65,31 +63,6 @@ class ItemArrays:
         if self.grid is not None:
             tensors["grid"] = torch.tensor(self.grid, device="cpu")
         return tensors
-
-
-def warn_of_uneven_steps(files: Sequence[ExtractedFile]) -> None:
-    """Warn if files differ in the time from one frame to the next, or from the first of a pair to the second."""
-    timed = [(file, usual_range(steps)) for file in files if len(steps := _steps(file, "timestamps")) and steps[0] > 0]
-    for bound in np.array([bounds for _, bounds in timed]).T:  # the shortest step of each file, and then the longest
-        spans = StepRange()
-        for index in (bound.argmin(), bound.argmax()):
-            spans.add(timed[index][0].source, bound[[index]])
-        if spans.is_uneven:
-            rates = {_frame_rate(file) for file, _ in timed}
-            advice = rate_advice(rates, load_json(files[0].settings.get("sample_fps", "null")))
-            warn_user(f"the steps between frames span {spans}, so the same motion looks different; {advice}")
-            return
-
-
-def _steps(file: ExtractedFile, name: str) -> np.ndarray:
-    """Return the differences of a file's times or frame numbers: within each pair, or between consecutive frames."""
-    values = file.read({name: slice(None)})[name]
-    return values[:, 1] - values[:, 0] if values.ndim == 2 else values[1:] - values[:-1]
-
-
-def _frame_rate(file: ExtractedFile) -> float | None:
-    numbers = "frame_indices" if file.settings["kind"] == "features" else "pairs"
-    return constant_rate(_steps(file, "timestamps") / _steps(file, numbers))
 
 
 def _has_patches(key: str) -> bool:

@@ -17,9 +17,10 @@ from midway_hub._utils.messages import some_of
 from midway_hub._utils.validation import check_integer
 from midway_hub._utils.warnings import warn_user
 from midway_hub.dataset import batches
-from midway_hub.dataset.arrays import ItemArrays, warn_of_uneven_steps
+from midway_hub.dataset.arrays import ItemArrays
 from midway_hub.dataset.labels import Classes
 from midway_hub.dataset.tables import MatchedTable
+from midway_hub.dataset.timelines import Timeline, warn_of_uneven_steps
 from midway_hub.inference.features.folders import WHOLE_VIDEO, ExtractedFile, index_folder
 
 if TYPE_CHECKING:
@@ -70,7 +71,8 @@ class FeatureDataset(Dataset[dict[str, Any]]):
             `latents_level_5`. Default: the features that all files have, and `latents` if all have them.
         sources: Use only these videos, with all their parts; default: all. Their order does not matter.
         table: Any list or table that `midway-hub features` takes, or a data frame with the same columns.
-        split: Use only the rows with this value in the table's column of splits, in upper or lower case.
+        split: Use only the rows with this value in the table's column of splits. Spellings such as `val`, `Val` and
+            `validation` are one split.
         classes: The classes in the order of their indices. The default is the table's labels of all splits in natural
             order, or `range(max + 1)` if they are whole numbers. If there are no labels, a video's class is the name
             of the folder that contains it. `"folders"` takes the classes from these folders.
@@ -117,7 +119,7 @@ class FeatureDataset(Dataset[dict[str, Any]]):
         for name, value in {"keys": keys, "sources": sources}.items():
             if isinstance(value, str):
                 raise ValueError(f"{name} must be a list of names, got {value!r}; write {name}=[{value!r}]")
-        if isinstance(classes, Set) or (isinstance(classes, str) and classes != "folders"):
+        if isinstance(classes, Set | Mapping) or (isinstance(classes, str) and classes != "folders"):
             raise ValueError(f"classes must be 'folders' or a list of classes in their order, got {classes!r}")
         if table is None and (split is not None or skip_missing):
             raise ValueError(f"split={split!r} and skip_missing={skip_missing} select rows of a table; pass table=")
@@ -143,8 +145,9 @@ class FeatureDataset(Dataset[dict[str, Any]]):
         self._stamps = [_stamp(file.path) for file in files]
         self._arrays = ItemArrays.of(files, keys)
         self.keys = self._arrays.keys
-        if self._arrays.has_latents or (length or 0) > 1:
-            warn_of_uneven_steps(files)
+        self._has_steps = self._arrays.has_latents or (length or 0) > 1
+        if self._has_steps:
+            warn_of_uneven_steps(map(Timeline.of_file, files), files[0].settings)
 
     def __len__(self) -> int:
         return self._ends[-1]
@@ -210,6 +213,10 @@ class FeatureDataset(Dataset[dict[str, Any]]):
         from midway_hub.dataset.networks import extract_arrays
 
         source, arrays = extract_arrays(self._files, self._arrays, video, net, frame_rate)
+        if self._has_steps:
+            first = self._videos[0].file
+            new = Timeline.of_arrays(source or "the new video", arrays)
+            warn_of_uneven_steps([Timeline.of_file(first), new], first.settings)
         rows = self._arrays.rows(0, len(arrays["timestamps"]))
         return self._item(source, {name: arrays[name][each] for name, each in rows.items()}, None)
 

@@ -1,5 +1,7 @@
 """The classes of a dataset, and the index of each label among them."""
 
+import math
+import re
 from collections.abc import Callable, Sequence
 from typing import Any, Self
 
@@ -9,8 +11,8 @@ from midway_hub.media.listed_paths import folder_name
 from midway_hub.media.natural_order import natural_path_key
 
 UNLABELLED = -100  # the index that torch's losses ignore
-NO_LABEL = ("", "-1", "-1.0")
-NO_NUMBER = ("NA", "N/A", "#N/A", "NaN", "nan")  # what R and spreadsheets write for an empty cell among numbers
+NO_LABEL = ("", "-1", "-1.0", "NA", "N/A", "#N/A", "NaN", "nan")  # R and spreadsheets write these for empty cells
+SEVERAL_NUMBERS = re.compile(r"\[?\d+([ ,;|]+\d+)+\]?")
 
 
 class Classes:
@@ -25,7 +27,7 @@ class Classes:
         names: The classes. If all labels are whole numbers, this is a range, in which each is its own index.
 
     Raises:
-        ValueError: A given class is repeated, or the labels are numbers, and one is a fraction or negative.
+        ValueError: A given class is repeated, or the labels are numbers, and one is no single whole number.
     """
 
     def __init__(self, labels: Sequence[str], given: Sequence[Any] | None, place_of: Callable[[int], str]) -> None:
@@ -33,10 +35,11 @@ class Classes:
         self._place_of = place_of
         distinct = [label for label in dict.fromkeys(labels) if label not in NO_LABEL]
         numbers = {label: float(label.replace(",", ".")) for label in distinct if NUMBER.fullmatch(label)}
-        is_numeric = bool(numbers) and all(label in numbers or label in NO_NUMBER for label in distinct)
+        numbers |= dict.fromkeys(filter(SEVERAL_NUMBERS.fullmatch, distinct), math.nan)
+        is_numeric = 0 < len(numbers) == len(distinct)
 
         self.names: Sequence[Any]
-        self._indices = dict.fromkeys((*NO_LABEL, *(NO_NUMBER if is_numeric else ())), UNLABELLED)
+        self._indices = dict.fromkeys(NO_LABEL, UNLABELLED)
         if given is not None:
             self.names = given
             self._indices |= _given_indices(given, numbers)
@@ -72,8 +75,8 @@ class Classes:
     def _whole_number(self, label: str, number: float) -> int:
         if number < 0 or not number.is_integer():
             raise ValueError(
-                f"{self._place_of(self._labels.index(label))}: expected a class, which is a name or a whole number "
-                f"from 0, got {label!r}; for a regression, rename that column, and look it up with each item's 'row'"
+                f"{self._place_of(self._labels.index(label))}: expected a class, which is a name or one whole number "
+                f"from 0, got {label!r}; for other targets, rename that column, and look it up with each item's 'row'"
             )
         return int(number)
 

@@ -11,8 +11,9 @@ from midway_hub._utils.messages import some_of
 from midway_hub.inference.features.folders import ExtractedFile
 from midway_hub.media.finding import IMAGE_SUFFIXES, VIDEO_SUFFIXES
 from midway_hub.media.list_parsing import ListedClip, parse_data_frame, parse_lines, trimmed_name
-from midway_hub.media.listed_paths import endings, normal_path, with_hashed_folders
+from midway_hub.media.listed_paths import endings, normal_path, with_hashed_folders, with_split_folder
 from midway_hub.media.path_lists import spellings
+from midway_hub.media.splits import SPLITS
 from midway_hub.media.text import read_lines
 
 EXTENSIONS = frozenset((*VIDEO_SUFFIXES, *IMAGE_SUFFIXES))
@@ -32,6 +33,7 @@ class MatchedTable:
     Attributes:
         rows: The rows that name a clip.
         has_labels: Whether the table has a column of labels.
+        paths: The normal path of each row.
         files: The file of each row; None if it has none.
 
     Raises:
@@ -90,8 +92,8 @@ class MatchedTable:
         return selected
 
     def _positions_of(self, split: str) -> list[int]:
-        name = split.casefold()
-        if positions := [position for position, row in enumerate(self.rows) if row.split.casefold() == name]:
+        name = _split_name(str(split))
+        if positions := [position for position, row in enumerate(self.rows) if _split_name(row.split) == name]:
             return positions
         if splits := [repr(each) for each in dict.fromkeys(row.split for row in self.rows) if each]:
             raise ValueError(f"{self.name} has the splits {some_of(splits)}, got split={split!r}; choose one of them")
@@ -100,7 +102,8 @@ class MatchedTable:
     def _match(self, *, has_youtube_ids: bool) -> list[ExtractedFile | None]:
         matches: list[ExtractedFile | None] = []
         first_rows: dict[int, int] = {}  # by the id of their file
-        for position, (row, path) in enumerate(zip(self.rows, self.paths, strict=True)):
+        paths = self.paths if has_youtube_ids or not self._path else with_split_folder(self.paths, self._path)
+        for position, (row, path) in enumerate(zip(self.rows, paths, strict=True)):
             candidates = self._index.find(path, row.seconds)
             if has_youtube_ids and row.seconds:
                 candidates = [*candidates, *self._index.find(trimmed_name(path, row.seconds), None)]
@@ -110,9 +113,9 @@ class MatchedTable:
                     f"{some_of([str(file.path) for file in candidates])}; write its path with more folders or with its "
                     "extension, or delete the files that are out of date"
                 )
-            if candidates and self.paths[first := first_rows.setdefault(id(candidates[0]), position)] != path:
+            if candidates and paths[first := first_rows.setdefault(id(candidates[0]), position)] != path:
                 raise ValueError(
-                    f"{candidates[0].path} fits both {self.paths[first]} in {self.place_of(first)} and {path} in "
+                    f"{candidates[0].path} fits both {paths[first]} in {self.place_of(first)} and {path} in "
                     f"{self.place_of(position)}; spell one clip in one way, or extract this table into a new folder"
                 )
             matches.append(candidates[0] if candidates else None)
@@ -124,17 +127,18 @@ class _FileIndex:
 
     def __init__(self, files: Sequence[ExtractedFile]) -> None:
         self._files = files
-        self._paths = [file.listed_path or normal_path(file.source) for file in files]
+        self._paths = [*map(_path_of, files)]
         self._by_path = _by_paths(zip(self._paths, files, strict=True))
 
     def has_path(self, text: str) -> bool:
-        """Return whether a text of a list is exactly the path of a file."""
+        """Return whether a text of a list is the path of a file, or the end of one in whole components."""
         return any(each in self._known_paths for each in spellings(text))
 
     def find(self, path: str, part: Part) -> list[ExtractedFile]:
         """Return the files with an equal path or source. Failing that, those where one path ends with the other."""
         if equal := self._by_path.get((path, part)) or self._by_source.get((path, part)):
-            return equal
+            # A folder of frames may have the name of a video beside it, without the extension.
+            return equal if len(equal) == 1 else [file for file in equal if _path_of(file) == path] or equal
         candidates: list[ExtractedFile] = []
         for spelling in {path, with_hashed_folders(path)} if self._has_listed_paths else {path}:
             whole, *shorter = endings(spelling)
@@ -144,7 +148,7 @@ class _FileIndex:
 
     @cached_property
     def _known_paths(self) -> set[str]:
-        return {path for path, _ in self._by_path}
+        return {ending for path, _ in self._by_path for ending in (path, *endings(path))}
 
     @cached_property
     def _has_listed_paths(self) -> bool:
@@ -164,6 +168,10 @@ class _FileIndex:
         return _by_paths((ending, file) for path, file in files for ending in endings(path))
 
 
+def _path_of(file: ExtractedFile) -> str:
+    return file.listed_path or normal_path(file.source)
+
+
 def _by_paths(files: Iterable[tuple[str, ExtractedFile]]) -> FilesByPath:
     """Index files by their paths, with and without an extension."""
     index: FilesByPath = defaultdict(list)
@@ -173,6 +181,11 @@ def _by_paths(files: Iterable[tuple[str, ExtractedFile]]) -> FilesByPath:
         if (dot + extension).lower() in EXTENSIONS:
             index[stem, file.part].append(file)
     return index
+
+
+def _split_name(text: str) -> str:
+    """Return one name for spellings such as `Train` and `training`."""
+    return SPLITS.get(text.lower(), text.lower())
 
 
 def _describe(row: ListedClip) -> str:

@@ -25,7 +25,10 @@ PATH_COLUMNS = (
     *("path", "file_path", "filepath", "video_path", "clip_path", "file", "file_name", "filename"),
     *("video", "clip", "video_name", "clip_name", YOUTUBE_ID, "video_id"),
 )
-LABEL_COLUMNS = ("label_name", "class_name", "label", "class", "action", "category", "tag", "label_id", "class_id")
+LABEL_COLUMNS = (
+    *("label_name", "class_name", "label", "class", "action", "category", "tag", "label_id", "class_id"),
+    *("labels", "target"),
+)
 SPLIT_COLUMNS = ("split", "subset", "partition", "set")
 TIME_COLUMNS = (("time_start", "time_end"), ("start_time", "end_time"))  # in seconds
 UNITLESS_COLUMNS = ("start", "end", "start_frame", "end_frame")
@@ -36,9 +39,11 @@ BOUND_PAIRS = (  # which may mean anything, unless a table has both; with or wit
 
 CLASS_INDEX = "classInd.txt"  # UCF101's numbers and names of the classes
 
+_END = "end"  # an added last line, which becomes part of a cell if a quotation mark is open
 _EXTENSIONS = "|".join(map(re.escape, (*finding.VIDEO_SUFFIXES, *finding.IMAGE_SUFFIXES)))
 _FILE_AND_REST = re.compile(rf"(.+(?:{_EXTENSIONS})[\"'”’]?)(?:[\s,;|]+(.*))?", re.IGNORECASE)
 _FOLDER_AND_REST = re.compile(r"(.+?)(?:\s*[\t,;|](.*)|\s+((?:\d+\s+)?\d+))")
+_OTHER_HEADER = re.compile(r'"?([a-z_ ]+)"?[\t,;|] *"?(labels?|class|(label|class)[_ ](name|id))"?\W*', re.IGNORECASE)
 _NUMBERS = re.compile(r"\d+(\s+\d+)+")
 _UNIT = r"(_?(time|timestamp|frame|sec\w*|ms)|_s)*(_?\(.*\))?"
 _BOUND = re.compile(
@@ -171,8 +176,11 @@ def _table(
     """Return the rows below a header that have data, and the position of each among all rows."""
     rows = []
     positions = []
-    records = ((line, cells) for line, cells in split_records(lines, delimiter, listing) if line > header_line)
-    for position, (line, cells) in enumerate(records):
+    *records, (_, last) = split_records([*lines, _END], delimiter, listing)
+    if last != [_END]:
+        line = records[-1][0] + 1 if records else 1
+        raise ValueError(f"{listing}, line {line}: a quotation mark is never closed; close it, or write it twice")
+    for position, (line, cells) in enumerate(record for record in records if record[0] > header_line):
         is_comment = cells[0].startswith(COMMENT) and not finding.kind_of(cells[0]) and not any(cells[1:])
         if not any(cells) or is_comment or cells[0].startswith(f"{COMMENT} "):
             continue
@@ -273,7 +281,9 @@ def _times(table: Table) -> dict[int, tuple[float, float]]:
 def _parse_plain(lines: Sequence[str], listing: Path, is_clip: IsClip) -> ClipList:
     clips = []
     comments = 0
-    numbered = ((line, text) for line, text in enumerate(lines, start=1) if text.strip())
+    numbered = [(line, text) for line, text in enumerate(lines, start=1) if text.strip()]
+    if numbered and (header := _OTHER_HEADER.fullmatch(numbered[0][1])) and not is_clip(header[1]):
+        del numbered[0]  # such as `id,label`, whose first title is none of `PATH_COLUMNS`
     for row, (line, text) in enumerate(numbered):
         if is_clip(text):
             clips.append(ListedClip(line, row, text))

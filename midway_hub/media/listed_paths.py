@@ -8,10 +8,11 @@ import posixpath
 import re
 import unicodedata
 from collections.abc import Sequence
+from pathlib import Path
 
 from midway_hub._utils.files.hashes import hashed_name
 from midway_hub.media.path_lists import unescaped
-from midway_hub.media.splits import shared_parts
+from midway_hub.media.splits import is_split_name, shared_parts
 
 LISTED_PATH = "listed_path"  # key of a file's metadata
 DIGEST_DIGITS = 8  # for a folder of an absolute path
@@ -31,20 +32,30 @@ def folder_name(path: str) -> str:
     return "" if name == ".." else name
 
 
-def listed_paths(written: Sequence[str], names: Sequence[str]) -> list[str]:
+def with_split_folder(paths: Sequence[str], listing: Path) -> list[str]:
+    """Begin a list's relative paths with its folder if that is a split, as in `train/metadata.csv`."""
+    folder = listing.resolve().parent.name
+    if not is_split_name(folder):
+        return [*paths]
+    return [path if _ABSOLUTE.match(path) or path.startswith("../") else f"{folder}/{path}" for path in paths]
+
+
+def listed_paths(written: Sequence[str], names: Sequence[str], listing: Path) -> list[str]:
     """Return what the features of a list's clips record.
 
     Args:
         written: The paths as the list writes them.
         names: The name of the file or folder that each one means, with an extension that the list may have left out.
+        listing: The list.
     """
     folders = [posixpath.dirname(normal_path(text)) for text in written]
     paths = [posixpath.join(folder, name) for folder, name in zip(folders, names, strict=True)]
+    paths = with_split_folder([unicodedata.normalize("NFC", path) for path in paths], listing)
 
-    # Absolute paths begin with the last folder that they share, so that the dataset may move.
+    # Absolute paths begin with the last folder that they share, so that the dataset may move; or with their split.
     shared = shared_parts(folder.split("/") for folder in {*folders} if _ABSOLUTE.match(folder))
-    depth = max(len(shared) - 1, 0)
-    paths = [unicodedata.normalize("NFC", path) for path in paths]
+    splits = [depth for depth, name in enumerate(shared) if is_split_name(name)]
+    depth = splits[-1] if splits else max(len(shared) - 1, 0)
     return [with_hashed_folders("/".join(path.split("/")[depth:])) if _ABSOLUTE.match(path) else path for path in paths]
 
 

@@ -54,11 +54,15 @@ def split_of(name: str) -> str | None:
     return SPLITS.get(re.split(r"[\W\d_]", name.lower())[0])
 
 
+def is_split_name(name: str) -> bool:
+    """Return whether a name is that of a split, with no other word: `Train` or `val_256`, but not `test_drive`."""
+    return re.sub(r"[\W\d_]", "", name.lower()) in SPLITS
+
+
 def names_splits(values: Iterable[str]) -> bool:
     """Return whether a column has splits: a value such as `Train` or `test2`, or one that is held out, as `val_set`."""
     distinct = set(values)
-    is_plain = any(re.sub(r"[\W\d_]", "", value.lower()) in SPLITS for value in distinct)
-    return is_plain or any(split_of(value) in ("val", "test") for value in distinct)
+    return any(is_split_name(value) or split_of(value) in ("val", "test") for value in distinct)
 
 
 def shared_parts(paths: Iterable[Sequence[str]]) -> list[str]:

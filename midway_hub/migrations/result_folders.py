@@ -127,12 +127,11 @@ def seconds_in_name(path: Path, metadata: Mapping[str, str]) -> tuple[float, flo
 
 
 def source_of_linked_folder(source: str, path: Path, metadata: Mapping[str, str]) -> str:
-    """Return the source of a file of arrays, given the recorded one, which another file shares.
+    """Return the name by which its inputs knew the source of a file of arrays, given the recorded one.
 
     Up to 0.8, a link to a folder of frames recorded the name of its target. Only the output was named after the link.
     """
-    version = [int(number) for number in re.findall(r"\d+", metadata.get("package_version", "0.0"))[:2]]
-    if version > [0, 8] or metadata.get("reader") != "images":
+    if metadata.get("reader") != "images" or not re.match(r"0\.[0-8]\.", metadata.get("package_version", "0.0.")):
         return source
     folder, slash, _ = source.rpartition("/")
     return folder + slash + re.sub(r"@[\d.]+-[\d.]+$", "", path.stem)

@@ -248,6 +248,8 @@ def test_linked_folders_of_earlier_releases_stay_apart(folder, tmp_path):
     for link in ("first", "second"):
         save_file(load_file(stored), tmp_path / f"{link}.safetensors", read_metadata(stored) | earlier)
     assert mh.FeatureDataset(tmp_path).sources == ("first", "second")
+    (tmp_path / "first.safetensors").unlink()
+    assert mh.FeatureDataset(tmp_path, table=pd.DataFrame({"path": ["second"]})).sources == ("frames",)
 
 
 @pytest.mark.parametrize(

@@ -64,6 +64,12 @@ def test_frames_in_memory_take_their_rate(net, inputs, tmp_path):
         windows.extract(frames, net=net)
 
 
+def test_new_video_of_another_rate_is_named(net, inputs, tmp_path):
+    extract_features(net, inputs / "a.mp4", tmp_path, motion=True, **SMALL)
+    with pytest.warns(UserWarning, match=r"0\.0333 seconds in frames and 0\.1 in a\.mp4"):
+        mh.FeatureDataset(tmp_path).extract(inputs / "frames", net=net, frame_rate=30)
+
+
 def test_origins_of_frames_without_times_count_24_a_second(net, inputs, tmp_path):
     extract_features(net, inputs / "frames", tmp_path, motion=True, **SMALL)
     table = mh.load_motion(tmp_path)

@@ -104,7 +104,14 @@ def test_public_layouts_keep_their_labels(net, clips, lists, expected):
 
 
 def test_items_follow_the_rows(features):
-    rows = ["jump/c.mp4,jump,train,a", "", ",,,", "wave/b,wave,test,b", ",sit,train,c", 'wave/a.mp4,wave,Train,"d\ne"']
+    rows = [
+        "jump/c.mp4,jump,train,a",
+        "",
+        ",,,",
+        "wave/b,wave,test,b",
+        ",sit,train,c",
+        'wave/a.mp4,wave,Training,"d\ne"',
+    ]
     table = write("labels.csv", "\n".join(["path,label,split,note", *rows, "jump/c.mp4,,train,f"]))
     frame = pd.read_csv(table)
     for source in (table, frame, frame.set_axis(range(10, 16))):
@@ -141,7 +148,7 @@ def test_accents_match_in_either_form(net):
 @pytest.mark.parametrize(
     ("labels", "classes", "expected_classes", "expected"),
     [
-        (["b10", "B9", "a", ""], None, ["a", "B9", "b10"], (2, 1, 0, -100)),
+        (["b10", "B9", "a", "NA"], None, ["a", "B9", "b10"], (2, 1, 0, -100)),
         (["3", "01", "-1", "3.0"], None, range(4), (3, 1, -100, 3)),
         (["2", "NA", "0", "2"], None, range(3), (2, -100, 0, 2)),
         (["wave", "-1", "0.5", "wave"], None, ["0.5", "wave"], (1, -100, 0, 1)),
@@ -182,6 +189,9 @@ def test_folders_give_classes(features):
         ("wave/a.mp4,a,\nwave/b.mp4,b,", {"classes": ["a"]}, ValueError, "line 3.*'b'"),
         ("wave/a.mp4,a,", {"classes": ["a", "b", "a"]}, ValueError, "'a'"),
         ("b.mp4,a,", {"classes": "folders"}, ValueError, r"line 2.*b\.mp4"),
+        ("wave/a.mp4,1,\nwave/b.mp4,2 3,", {}, ValueError, "line 3.*'2 3'"),
+        ('wave/a.mp4,a,\nwave/b.mp4,"b,\njump/c.mp4,c,', {}, ValueError, "line 3"),
+        ("wave/a.mp4,a,", {"classes": {"a": 1, "b": 0}}, ValueError, "'a': 1"),
         ("", {}, ValueError, r"labels\.csv"),
     ],
 )
@@ -197,7 +207,7 @@ def test_table_must_be_a_path_or_a_data_frame(features):
 
 def test_missing_rows_may_be_skipped(features):
     table = write("labels.csv", "path,label,split\ngone.mp4,a,1\nwave/b.mp4,b,1\njump/c.mp4,c,2\n")
-    assert labelled(mh.FeatureDataset(features, table=table, split="2")) == [(4, "c")]
+    assert labelled(mh.FeatureDataset(features, table=table, split=2)) == [(4, "c")]
     data = mh.FeatureDataset(features, table=table, split="1", skip_missing=True)
     assert [(item["row"], item["label"]) for item in data] == [(1, 1)]
 
@@ -213,6 +223,37 @@ def test_equal_names_in_other_folders_do_not_match(net, tmp_path, prefix):
     with pytest.raises(FileNotFoundError, match="test/jump/001"):
         mh.FeatureDataset("features", table=tables[1])
     assert tmp_path.name not in str(read_metadata(written.output))
+
+
+@pytest.mark.parametrize("is_absolute", [False, True])
+def test_splits_with_equal_names_stay_apart(net, tmp_path, is_absolute):
+    tables = {}
+    for length, split in enumerate(["train", "test"], start=2):
+        write_clip(f"data/{split}/videos/001.mp4", length, length)
+        name, prefix = (
+            (f"{split}.csv", f"{tmp_path}/data/{split}/") if is_absolute else (f"data/{split}/metadata.csv", "")
+        )
+        tables[split] = write(name, f"file_name,label\n{prefix}videos/001.mp4,a\n")
+    extract_features(net, tables["train"], "features", **SMALL)
+    assert lengths(mh.FeatureDataset("features", table=tables["train"])) == [2]
+    with pytest.raises(FileNotFoundError, match="001"):
+        mh.FeatureDataset("features", table=tables["test"])
+    extract_features(net, "data", "both", **SMALL)
+    assert [lengths(mh.FeatureDataset("both", table=table)) for table in tables.values()] == [[2], [3]]
+
+
+@pytest.mark.parametrize("header", ["id,label", "Name,Class", "path,labels", "path,target"])
+def test_other_headers_are_no_rows(features, header):
+    data = mh.FeatureDataset(features, table=write("labels.csv", f"{header}\nwave/b,1\njump/c,0\n"))
+    assert [(item["row"], item["label"]) for item in data] == [(0, 1), (1, 0)]
+
+
+def test_folder_beside_its_video(net):
+    write_clip("a", 2)
+    write_clip("a.mp4", 3)
+    table = write("list.txt", "a.mp4\na\n")
+    extract_features(net, table, "features", **SMALL)
+    assert lengths(mh.FeatureDataset("features", table=table)) == [3, 2]
 
 
 def test_absolute_table_may_move(net, tmp_path):

@@ -110,7 +110,8 @@ def index_folder(place: Path, kind: str | None = None) -> list[ExtractedFile]:
 
         source = "/".join([*path.parts[depth:-1], "--".join(load_json(metadata["source_name"]))])
         settings = {key: metadata[key] for key in _SETTINGS if key in metadata}
-        listed_path = metadata.get(LISTED_PATH, "")
+        linked = source_of_linked_folder(source, path, metadata)
+        listed_path = metadata.get(LISTED_PATH, "" if linked == source else linked)
         files.append(
             ExtractedFile(path, source, part_of(path, metadata), listed_path, shared(settings), shared(layout))
         )
