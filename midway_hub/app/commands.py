@@ -8,7 +8,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from midway_hub.app import figures
+from midway_hub.app import excerpts
 from midway_hub.app.clips import Clip, VideoClip
 from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.tracking.objects.prompts import Prompt
@@ -59,7 +59,7 @@ class Settings:
 
     def numbers(self, length: float) -> range:
         """Return the numbers of at most `length` frames."""
-        return figures.film_numbers(self.clip, self.start, self.step, int(length) - 1)
+        return excerpts.frame_numbers(self.clip, self.start, self.step, int(length) - 1)
 
     @property
     def every(self) -> int:
@@ -130,9 +130,9 @@ def classes_text(classes: ClassSelection) -> str | None:
     return ",".join('"{}"'.format(name.replace('"', '""')) if {",", '"'} & {*name} else name for name in classes)
 
 
-def points_text(clip: Clip, points: Sequence[figures.Place]) -> str:
+def points_text(clip: Clip, points: Sequence[excerpts.Place]) -> str:
     """Return the value of --points or --at."""
-    return ";".join(_coordinates(figures.to_pixels(points, clip.original_size)))
+    return ";".join(_coordinates(excerpts.to_pixels(points, clip.original_size)))
 
 
 def clicks_text(prompt: Prompt) -> str:

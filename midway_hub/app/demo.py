@@ -18,7 +18,7 @@ from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.threads import OrderedPool
 from midway_hub._utils.warnings import log_warnings_once
-from midway_hub.app import figures, overview, pages
+from midway_hub.app import capabilities, excerpts, figures, overview, pages
 from midway_hub.app.clips import SampleClip, VideoClip
 from midway_hub.app.session import Model
 from midway_hub.media.drawing import strip
@@ -89,7 +89,7 @@ def run_demo(
         loaded(name)
 
         if video is not None:
-            clip.moment = figures.choose_moment(net, clip)
+            clip.moment = excerpts.choose_moment(net, clip)
         is_rerun = has_demo(out)
         for file in [file for file in out.iterdir() if DEMO_FILES.fullmatch(file.name)]:
             if video is not None and file.resolve() == video.resolve():
@@ -157,7 +157,7 @@ class _Results:
         self.out = out
         self.draws = draws
         self.progress = progress
-        self.numbers = figures.film_numbers(clip, clip.moment.source, clip.moment.gap)
+        self.numbers = excerpts.frame_numbers(clip, clip.moment.source, clip.moment.gap, excerpts.PAIRS)
         self.examples: list[Example] = []
         self.files: list[str] = []
         self.description = ""
@@ -204,23 +204,25 @@ class _Results:
 
     def _segmentation(self, count: int) -> None:
         caption = f"Every pixel of frame {self.numbers[0]} gets one of {count} classes."
-        options = {"classes": figures.finest_classes(self.net), **_slice(self.numbers[:1])}
+        options = {"classes": capabilities.finest_classes(self.net), **_slice(self.numbers[:1])}
         self._add_example("Segmentation", "segmentation.png", caption, "segment", **options)
 
     def _flow(self, result: mh.FlowResult) -> None:
         images, _ = figures.draw_flow(result)
-        figures.write_film(self.out / "flow.mp4", images, self.clip, self.numbers)
+        figures.write_result_video(self.out / "flow.mp4", images, self.clip, self.numbers)
         self.files.append("flow.mp4")
 
         caption = (
             f"The motion of every pixel from frame {self.numbers[0]} to frame {self.numbers[1]}. Hue shows the "
             f"direction, and saturation the speed. {figures.unreliable_note(result.reliable[:1])}"
         )
-        size = figures.FILM_SIDE if min(self.clip.original_size) > figures.FILM_SIDE else None
+        size = excerpts.PREVIEW_SIDE if min(self.clip.original_size) > excerpts.PREVIEW_SIDE else None
         self._add_example("Optical flow", "flow.png", caption, "flow", **_slice(self.numbers[:2]), size=size)
 
     def _tracks(self, result: mh.TrackResult, frames: list[Image.Image]) -> None:
-        figures.write_film(self.out / "tracks.mp4", figures.draw_tracks(result), self.clip, self.numbers)
+        figures.write_result_video(
+            self.out / "tracks.mp4", map(result.plot, range(len(result))), self.clip, self.numbers
+        )
         self.files.append("tracks.mp4")
 
         # Halfway through the shot, a fast subject is usually still in view.
@@ -237,20 +239,20 @@ class _Results:
             caption += figures.GRID_CAPTION
         elif len(self.numbers) > 2:
             numbers = self.numbers
-            caption = f"{figures.PATH_CAPTION} {figures.synthetic_note(self.model)}"
+            caption = f"{figures.PATH_CAPTION} {capabilities.synthetic_note(self.model)}"
         else:
             return
         options = {**_slice(numbers), "size": figures.INPUT_SIDE}
         self._add_example("Motion latents", "latents.png", caption, "motion", **options)
 
     def _correspondence(self, numbers: range) -> None:
-        places = self.clip.moment.queries or figures.corners(*self.clip.frames(numbers), grid=(2, 2))
+        places = self.clip.moment.queries or excerpts.corners(*self.clip.frames(numbers), columns=2, rows=2)
         caption = (
             f"Frames {numbers[0]} and {numbers[1]}, one over the other. Each box is a small part of the first frame. "
             "Its ring marks where the network expects that part in the second. "
-            f"{figures.synthetic_note(self.model)}"
+            f"{capabilities.synthetic_note(self.model)}"
         )
-        points = _rounded(figures.to_pixels(places, self.clip.original_size))
+        points = _rounded(excerpts.to_pixels(places, self.clip.original_size))
         draws = None if self.net.config.has_warp_dynamics else self.draws  # their response is exact
         options = {"at": points, "pair": tuple(numbers), "size": figures.INPUT_SIDE, "draws": draws}
         options["level"] = "all" if len(self.net.config.levels) > 1 else None
@@ -259,8 +261,8 @@ class _Results:
             self._save(replace(result, _queries=(query,)).plot(heatmaps=True), f"correspondence_{number}.png")
 
     def _features(self, count: int) -> None:
-        part = figures.film_numbers(
-            self.clip, self.clip.moment.source, self.clip.moment.gap, max(figures.FILM_FRAMES, count - 1)
+        part = excerpts.frame_numbers(
+            self.clip, self.clip.moment.source, self.clip.moment.gap, max(excerpts.PAIRS, count - 1)
         )
         rows = figures.features(self.net, self.clip, part, count, self.progress)
         for number, panels in enumerate(rows):
@@ -268,7 +270,7 @@ class _Results:
 
         caption = (
             f"Parts of frame {self.numbers[0]} that look alike to the network have similar colours. "
-            f"{figures.synthetic_note(self.model)}"
+            f"{capabilities.synthetic_note(self.model)}"
         )
         options = {**_slice(self.numbers[:1]), "size": figures.INPUT_SIDE}
         self._add_example("Patch features", "patches.png", caption, "features", **options)

@@ -11,7 +11,7 @@ from PIL import Image, ImageDraw
 import midway_hub as mh
 from midway_hub._utils.files.shared_paths import without_folders
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub.app import figures
+from midway_hub.app import capabilities, excerpts, figures
 from midway_hub.app.clips import Clip
 from midway_hub.inference.points.drawing import Colour, TrackStyle
 from midway_hub.media.drawing import INK, PAPER, font_for, stacked, strip
@@ -60,23 +60,23 @@ class Predictions:
 
 def has_overview(net: MidwayNetwork) -> bool:
     """Return whether a network has a part for at least one of the panels."""
-    return figures.has_real_classes(net) or figures.has_flow(net) or net.config.dynamics
+    return capabilities.has_real_classes(net) or capabilities.has_flow(net) or net.config.dynamics
 
 
 def predict(net: MidwayNetwork, clip: Clip, numbers: range, progress: Progress = no_progress) -> Predictions:
     """Run segmentation, optical flow and tracking on the frames of a clip that have these numbers."""
-    source = figures.excerpt(clip, numbers, FRAME_SIDE)
+    source = excerpts.excerpt(clip, numbers, FRAME_SIDE)
     frames = [Image.fromarray(frame.rgb) for frame in source]
     segmentation = None
-    if figures.has_real_classes(net):
-        classes = figures.finest_classes(net)
+    if capabilities.has_real_classes(net):
+        classes = capabilities.finest_classes(net)
         batch = 1 if net.device.type == "cpu" else None  # so few keyframes would be one batch, on one thread
         segmentation = mh.segment(
             source, model=net, classes=classes, keyframes=KEYFRAMES, batch=batch, progress=progress
         )
 
     flow = None
-    if figures.has_flow(net):
+    if capabilities.has_flow(net):
         iterations = with_default_head(net, "flow").flow_head.config.preview_updates
         flow = mh.flow(source, model=net, iterations=iterations, progress=progress)
 
@@ -94,7 +94,7 @@ def query_points(net: MidwayNetwork, frames: Sequence[Image.Image], size: tuple[
     if net.has_flow_head:
         return min(width, math.ceil(math.sqrt(GRID_POINTS * width / height)))
     # The dynamics take a pass per point, so only a few corners are tracked.
-    return figures.to_pixels(figures.corners(*frames[:2]), size)
+    return excerpts.to_pixels(excerpts.corners(*frames[:2]), size)
 
 
 def write_overview(predictions: Predictions, folder: Path, *, model: str) -> tuple[Path, Path]:
@@ -135,7 +135,7 @@ def write_overview(predictions: Predictions, folder: Path, *, model: str) -> tup
 
 def describe(predictions: Predictions) -> str:
     """Return sentences on which frames are shown, which panels are missing, and flow that is unreliable."""
-    sentences = [figures.describe_frames(predictions.numbers)]
+    sentences = [excerpts.describe_frames(predictions.numbers)]
     if predictions.segmentation is None:
         sentences.append("This model has no segmentation head for real scenes.")
     if predictions.flow is None:

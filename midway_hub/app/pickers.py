@@ -6,7 +6,7 @@ from functools import wraps
 import numpy as np
 from PIL import Image
 
-from midway_hub.app import figures, html
+from midway_hub.app import excerpts, html
 from midway_hub.app.selection import ADD_PART
 from midway_hub.app.session import Session
 from midway_hub.inference.points.drawing import DEFAULT_LOOK
@@ -44,7 +44,7 @@ def draw_points(session: Session) -> str:
     return html.picker(_marked_frame(session, session.points), f"Frame {session.source}: {which}")
 
 
-def add_point(session: Session, point: figures.Place) -> None:
+def add_point(session: Session, point: excerpts.Place) -> None:
     """Add a point to track, unless it is there already."""
     if point in session.points:
         return
@@ -61,14 +61,14 @@ def draw_objects(session: Session) -> str:
         return html.picker(_start_frame(session), f"Frame {session.source}")
     caption = f"Frame {session.source}: {len(selection.masks)} selected"
     hint = html.note(CLICK_AGAIN) if selection.masks else ""
-    return html.picker(figures.reduced(selection.draw()), caption) + hint
+    return html.picker(excerpts.reduced(selection.draw()), caption) + hint
 
 
 def _start_frame(session: Session) -> Image.Image:
-    return figures.reduced(next(session.clip.frames([session.source])))
+    return excerpts.reduced(next(session.clip.frames([session.source])))
 
 
-def _marked_frame(session: Session, points: Sequence[figures.Place]) -> Image.Image:
+def _marked_frame(session: Session, points: Sequence[excerpts.Place]) -> Image.Image:
     frame = _start_frame(session)
     positions = np.array(points, np.float32).reshape(-1, 2) * frame.size - 0.5
     marks = TrackedFrame(0, positions, np.ones(len(positions), np.float32), np.zeros(len(positions), bool))

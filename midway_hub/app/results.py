@@ -12,7 +12,7 @@ from PIL import Image
 
 import midway_hub as mh
 from midway_hub._utils.progress import Progress
-from midway_hub.app import figures, html
+from midway_hub.app import capabilities, excerpts, figures, html
 from midway_hub.app.clips import SHORT_SIDE, Clip, VideoClip
 from midway_hub.app.commands import classes_text, clicks_text, points_text
 from midway_hub.app.overview import describe, has_overview, predict, write_overview
@@ -43,7 +43,7 @@ TRACKED_BY = {"flow": BY_FLOW, "similarity": BY_FEATURES, "dynamics": "the dynam
 ALL_CLASSES = "all classes"
 GROUPS = "groups of classes"
 
-LENGTH = figures.FILM_FRAMES + 1  # frames that a result covers at first
+LENGTH = excerpts.PAIRS + 1  # frames that a result covers at first
 SEGMENTATION_SIDE = 384  # maximum short side in pixels of the network's input
 MAX_CLASSES = 20  # in the legend
 OBJECT_FILES = {"Boxes": "boxes.csv", "Boxes (MOT)": "mot.txt", "Masks (COCO)": "coco.json"}
@@ -63,7 +63,7 @@ def overview(session: Session, progress: Progress, length: float = LENGTH) -> st
     player = html.video(video, "Segmentation, optical flow and point tracks side by side", plays=True)
     lines = []
     if predictions.segmentation is not None:
-        lines += settings.command("segment", classes=classes_text(figures.finest_classes(model.net)))
+        lines += settings.command("segment", classes=classes_text(capabilities.finest_classes(model.net)))
     if predictions.flow is not None:
         lines += settings.command("flow")
     if predictions.tracks is not None:
@@ -78,18 +78,18 @@ def flow(session: Session, progress: Progress, estimator: str, occlusion: bool, 
     settings, model = session.snapshot()
     clip = settings.clip
     numbers = settings.numbers(2 if estimator == COARSE else length)
-    if estimator == HEAD and not figures.has_flow(model.net):
+    if estimator == HEAD and not capabilities.has_flow(model.net):
         raise ValueError(f"{model.name} has no flow head. Choose {' or '.join(recommended_for('flow'))}.")
 
     with session.uploads.result_folder("flow") as folder:
-        frames = figures.excerpt(clip, numbers)
+        frames = excerpts.excerpt(clip, numbers)
         if estimator == COARSE:
             result = figures.flow_from_heatmaps(model.net, frames, progress)
         else:
             used = model.net if estimator == HEAD else "dis"
             result = mh.flow(frames, model=used, bidirectional=occlusion, progress=progress)
         images, words = figures.draw_flow(result)
-        words = f"{figures.describe_frames(numbers)} {_reduction(clip, frames.size)}{words}"
+        words = f"{excerpts.describe_frames(numbers)} {_reduction(clip, frames.size)}{words}"
 
         if len(images) == 1:
             image = Image.fromarray(images[0])
@@ -97,7 +97,7 @@ def flow(session: Session, progress: Progress, estimator: str, occlusion: bool, 
             files = {"Image": _save(image, folder / "flow.png")}
         else:
             video = folder / "flow.mp4"
-            figures.write_film(video, images, clip, numbers)
+            figures.write_result_video(video, images, clip, numbers)
             body = html.video(video, words, plays=True)
             files = {"Video": video}
         files[f"Flow array {result.flow.shape}"] = result.save(folder / "flow.npy")
@@ -122,17 +122,17 @@ def tracks(session: Session, progress: Progress, method: str | None, length: flo
         table = folder / "tracks.csv"
         if not points and numbers.start == clip.moment.source:
             points = list(clip.moment.queries)
-        points = points or figures.corners(*clip.frames(numbers[:2]))
+        points = points or excerpts.corners(*clip.frames(numbers[:2]))
         chosen = METHODS.get(method or "")
-        frames = figures.excerpt(clip, numbers)
+        frames = excerpts.excerpt(clip, numbers)
         size = frames.size[::-1]
-        result = mh.track(frames, figures.to_pixels(points, size), model=model.net, method=chosen, progress=progress)
-        figures.write_film(video, figures.draw_tracks(result), clip, numbers)
+        result = mh.track(frames, excerpts.to_pixels(points, size), model=model.net, method=chosen, progress=progress)
+        figures.write_result_video(video, map(result.plot, range(len(result))), clip, numbers)
         scale = np.divide(clip.original_size, size, dtype=np.float32)
         replace(result, tracks=(result.tracks + 0.5) * scale - 0.5).save(table)  # in pixels of the original clip
 
     used = TRACKED_BY[result._about["options"]["method"]]
-    words = f"Tracked by {used} over {len(result)} frames. {figures.describe_frames(numbers)} "
+    words = f"Tracked by {used} over {len(result)} frames. {excerpts.describe_frames(numbers)} "
     words += f"Points visible at the end: {result.visible[-1].sum()} of {len(points)}. "
     words += f"{_reduction(clip, frames.size)}The coordinates are in pixels of the clip."
     lines = settings.command("track", points=points_text(clip, points) or None, method=chosen)
@@ -168,7 +168,7 @@ def objects(session: Session, progress: Progress, length: float) -> str:
                 original = Frame(FrameOrigin(None, number, round(clip.times[number], 6)), result.frame)
                 for writer in writers:
                     writer.add(original, np.asarray(result.labels), result.ids, result.names, result._frame_uncertainty)
-                yield np.asarray(figures.reduced(result.plot()))
+                yield np.asarray(excerpts.reduced(result.plot()))
 
         video = folder / "objects.mp4"
         cutout = folder / "cutout.webm"
@@ -177,14 +177,14 @@ def objects(session: Session, progress: Progress, length: float) -> str:
         with video_writer(
             cutout, fps=fps, shown_at=times, pixel_aspect=clip.pixel_aspect, transparent=True, sound=clip.sound(numbers)
         ) as add:
-            figures.write_film(video, images(add), clip, numbers)
+            figures.write_result_video(video, images(add), clip, numbers)
         for writer in writers:
             writer.write()
     lost = {object_id: number for object_id, number in last_visible.items() if number != numbers[-1]}
     words = f"Objects visible at the end of {len(numbers)} frames: {len(masks) - len(lost)} of {len(masks)}. "
-    words += f"{figures.describe_frames(numbers)} "
+    words += f"{excerpts.describe_frames(numbers)} "
     words += "The cut-out, boxes and masks have the clip's size, {}×{}. ".format(*clip.original_size)
-    words += figures.synthetic_note(model.name)
+    words += capabilities.synthetic_note(model.name)
     lines = settings.command("propagate", points=[*map(clicks_text, prompts)], cutout=True)
     files = {"Video": video, "Cut-out": cutout, **files}
     body = _lost_note(lost) + html.video(video, words, plays=True)
@@ -211,7 +211,7 @@ def motion(session: Session, progress: Progress, length: float) -> str:
     numbers = settings.numbers(length)
 
     with session.uploads.result_folder("latents") as folder:
-        frames = figures.excerpt(clip, numbers)
+        frames = excerpts.excerpt(clip, numbers)
         values = mh.motion(frames, model=model.net, size=figures.INPUT_SIDE, progress=progress)
         parts = []
         files = {}
@@ -222,7 +222,7 @@ def motion(session: Session, progress: Progress, length: float) -> str:
                 parts.append(html.grid([(figures.GRID_CAPTION, images[0])]))
             else:
                 files["Video"] = folder / "latents.mp4"
-                figures.write_film(files["Video"], map(np.asarray, images), clip, numbers)
+                figures.write_result_video(files["Video"], images, clip, numbers)
                 player = html.video(files["Video"], "Motion latents", plays=True)
                 parts.append(html.status(figures.GRID_CAPTION) + player)
         if len(values) > 1:
@@ -232,7 +232,7 @@ def motion(session: Session, progress: Progress, length: float) -> str:
         files[f"Latents {values.shape}"] = values.save(folder / "latents.npy")
 
     body = html.side_by_side(parts or [html.note("A plot of these latents needs at least three frames.")])
-    words = f"{figures.describe_frames(numbers)} {figures.synthetic_note(model.name)}"
+    words = f"{excerpts.describe_frames(numbers)} {capabilities.synthetic_note(model.name)}"
     lines = [line for name in ("motion", "trajectories") for line in settings.command(name, size=figures.INPUT_SIDE)]
     return _result(model.name, words, body, files, lines, settings.purpose)
 
@@ -246,8 +246,8 @@ def correspondence(session: Session, progress: Progress) -> str:
         level = session.level
 
     with session.uploads.result_folder("correspondence") as folder:
-        frames = figures.excerpt(settings.clip, [settings.start, target], reduce=False)
-        point = figures.to_pixels([place], settings.clip.original_size).round()
+        frames = excerpts.excerpt(settings.clip, [settings.start, target], reduce=False)
+        point = excerpts.to_pixels([place], settings.clip.original_size).round()
         options: dict[str, Any] = {"size": figures.INPUT_SIDE, "level": level, "draws": figures.DRAWS}
         result = mh.perturb(
             frames, pair=(settings.start, target), at=point, model=model.net, progress=progress, **options
@@ -268,7 +268,7 @@ def correspondence(session: Session, progress: Progress) -> str:
     # The plot's first panel is the start frame, which the page shows elsewhere.
     images = [Image.fromarray(frame.rgb) for frame in frames]
     _, (_, heatmap) = query_panels(images, query, source="", top=answer.score)
-    body = html.grid([(caption, figures.reduced(heatmap, SHORT_SIDE))])
+    body = html.grid([(caption, excerpts.reduced(heatmap, SHORT_SIDE))])
 
     quantity, measured_by = result._method
     words = f"The query at {x}, {y} is the centre of the patch at the mark. "
@@ -283,7 +283,7 @@ def correspondence(session: Session, progress: Progress) -> str:
         f"{answer.score:.2f}. "
     )
     words += "The confidence is 1 if the peak leads back to your patch. For finer motion, use optical flow. "
-    words += figures.synthetic_note(model.name)
+    words += capabilities.synthetic_note(model.name)
     numbers = f"{settings.start},{target}" if isinstance(settings.clip, VideoClip) else None
     lines = settings.command("perturb", pair=numbers, at=f"{x},{y}", level=level, size=figures.INPUT_SIDE)
     purpose = f"For this point in frames {settings.start} and {target}"
@@ -298,7 +298,7 @@ def features(session: Session, progress: Progress, count: float, length: float =
         rows = figures.features(model.net, settings.clip, settings.numbers(length), int(count), progress)
         image = _save(stacked([strip(row) for row in rows]), folder / "features.png")
     lines = settings.command("pca", size=figures.INPUT_SIDE)
-    words = figures.synthetic_note(model.name)
+    words = capabilities.synthetic_note(model.name)
     return _result(model.name, words, html.pairs(rows), {"Image": image}, lines, settings.purpose)
 
 
@@ -312,12 +312,12 @@ def segmentation(
         names: If there are any, only these classes or groups are shown.
     """
     settings, model = session.snapshot()
-    if not model.has_classes:
+    if not capabilities.has_real_classes(model.net):
         advice = " or ".join(recommended_for("segmentation"))
         return html.note(f"{model.name} does not segment real images into classes. Choose {advice} below.")
     frame = next(settings.clip.originals([settings.start]))
     names = [name for name in names if name in model.class_names]  # the others are of the model before
-    classes = names or (figures.finest_classes(model.net) if detail == ALL_CLASSES else None)
+    classes = names or (capabilities.finest_classes(model.net) if detail == ALL_CLASSES else None)
 
     with session.uploads.result_folder("segmentation") as folder:
         progress("segment", 0, 1)
@@ -336,14 +336,14 @@ def segmentation(
             files["Cut-out"] = result.save(folder / "cutout.png", cutout=True)
 
     body = _absent_note(model, names, present, settings.start)
-    panels = [("Input", figures.reduced(frame, SHORT_SIDE))]
+    panels = [("Input", excerpts.reduced(frame, SHORT_SIDE))]
     if names and not present:
         body += html.grid(panels)
     else:
         shares = {
             f"{result.names[label]} {_percent((labels == label).mean())}": result.palette[label] for label in shown
         }
-        body += html.grid([*panels, ("Segmentation", figures.reduced(overlay, SHORT_SIDE))]) + html.legend(shares)
+        body += html.grid([*panels, ("Segmentation", excerpts.reduced(overlay, SHORT_SIDE))]) + html.legend(shares)
     lines = settings.command("segment", classes=classes_text(classes), opacity=opacity, size=size)
     words = f"Frame {settings.start}. The files have the clip's size, {frame.width}×{frame.height}."
     return _result(model.name, words, body, files, lines, settings.purpose)

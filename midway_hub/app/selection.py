@@ -8,7 +8,7 @@ import torch
 from PIL import Image
 
 from midway_hub._utils.device_lock import device_lock
-from midway_hub.app.figures import Place, to_pixels
+from midway_hub.app.excerpts import Place, to_pixels
 from midway_hub.tracking.objects.prompts import Prompt, PromptSegmenter
 from midway_hub.tracking.objects.protocols import overlay_objects
 from midway_hub.tracking.regions import as_image

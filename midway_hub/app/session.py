@@ -14,9 +14,9 @@ import torch
 
 from midway_hub._utils.device_lock import device_lock
 from midway_hub._utils.progress import Progress
+from midway_hub.app import capabilities, excerpts
 from midway_hub.app.clips import Clip, DamagedVideoError, Limits, Uploads, VideoClip
 from midway_hub.app.commands import Settings
-from midway_hub.app.figures import Place, choose_moment, finest_classes, has_real_classes, segmentation_config
 from midway_hub.app.html import commands, note
 from midway_hub.app.live import FrameSource
 from midway_hub.app.live.scaling import INPUT_SIDE
@@ -77,12 +77,8 @@ class Model:
         return None
 
     @property
-    def has_classes(self) -> bool:
-        return has_real_classes(self.net)
-
-    @property
     def has_groups(self) -> bool:
-        return self.has_classes and finest_classes(self.net) is not None
+        return capabilities.has_real_classes(self.net) and capabilities.finest_classes(self.net) is not None
 
     @property
     def class_names(self) -> list[str]:
@@ -90,7 +86,7 @@ class Model:
 
         Enter selects the first name that contains the typed text, so "tree" comes before "street furniture".
         """
-        config = segmentation_config(self.net)
+        config = capabilities.segmentation_config(self.net)
         names: list[str] = []
         for name in [] if config is None else sorted({*config.classes, *config.fine_classes}):
             containing = (position for position, other in enumerate(names) if name.lower() in other.lower())
@@ -99,7 +95,7 @@ class Model:
 
     def group_of(self, name: str) -> str | None:
         """Return the group that a class of its segmentation belongs to, if any."""
-        config = segmentation_config(self.net)
+        config = capabilities.segmentation_config(self.net)
         if config is None or name not in config.fine_classes:
             return None
         return config.classes[config.fine_groups[config.fine_classes.index(name)]]
@@ -265,7 +261,7 @@ class Session:
             clip, film = self.uploads.take(files, progress, names)
             try:
                 if isinstance(clip, VideoClip):
-                    clip.moment = choose_moment(self.model.net, clip)
+                    clip.moment = excerpts.choose_moment(self.model.net, clip)
             except BaseException:
                 self.uploads.discard(clip)
                 raise
@@ -313,7 +309,7 @@ class Session:
         """What results depend on."""
         return self.clip, self.model.name, self.source, self.gap
 
-    def put_place(self, place: Place) -> None:
+    def put_place(self, place: excerpts.Place) -> None:
         self.place = place
 
     @property
@@ -326,7 +322,7 @@ class Session:
         self.clip, self.film = clip, film
         self.source, self.gap, self.target_gap = clip.moment.source, clip.moment.gap, clip.moment.target_gap
         self.place = clip.moment.queries[0] if clip.moment.queries else (0.5, 0.5)
-        self.points: list[Place] = []
+        self.points: list[excerpts.Place] = []
         self.selection = None
         self.shown.clear()  # the files of earlier results are deleted with their clip
 

@@ -11,10 +11,9 @@ import gradio as gr
 
 from midway_hub._utils.progress import Progress
 from midway_hub._utils.warnings import collect_warnings
-from midway_hub.app import figures, html, results
+from midway_hub.app import capabilities, excerpts, html, results
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.commands import Settings
-from midway_hub.app.figures import has_flow
 from midway_hub.app.live import FrameSource, Pipeline, PushedFrames, play_video
 from midway_hub.app.live.recording import KEPT_SECONDS
 from midway_hub.app.live.scaling import INPUT_SIDE
@@ -288,7 +287,7 @@ def _picker(
     start: Session,
     kind: str,
     draw: Callable[[Session], str],
-    put: Callable[[Session, figures.Place], None],
+    put: Callable[[Session, excerpts.Place], None],
 ) -> tuple[gr.HTML, Any]:
     """Add the start frame to select points in; returns it, and the event of a selection."""
     shown = gr.HTML(draw(start), elem_id=f"mw-{kind}-source", js_on_load=PICKER)
@@ -477,7 +476,7 @@ def _live(context: Context, models: Models, first: Model, options: LiveOptions) 
 
     def pipelines(session: Session, compared: str) -> tuple[Pipeline, ...]:
         model, size = models.for_live_view(session.model), options.size
-        method = options.method if has_flow(model.net) or options.method != "flow" else None
+        method = options.method if capabilities.has_flow(model.net) or options.method != "flow" else None
         others = [] if compared == NONE else [Pipeline(_estimator(compared, models), compared, size=size)]
         return Pipeline(model.net, model.name, method=method, size=size), *others
 

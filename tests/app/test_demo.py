@@ -9,7 +9,7 @@ import pytest
 from PIL import Image
 from small_demo import shrink_demo
 
-from midway_hub.app import clips, figures, overview
+from midway_hub.app import clips, excerpts, figures, overview
 from midway_hub.app.demo import run_demo
 from midway_hub.media.drawing import heat_colours, overlay_heat
 from midway_hub.media.video import open_video
@@ -92,9 +92,9 @@ def test_the_page_needs_nothing_from_elsewhere_and_advises_no_option(page):
 @pytest.mark.whole
 def test_untrained_weights_are_labelled_as_such(tmp_path, monkeypatch):
     shrink_demo(monkeypatch)
-    monkeypatch.setattr(figures, "FILM_FRAMES", 1)
+    monkeypatch.setattr(excerpts, "PAIRS", 1)
     monkeypatch.setattr(clips, "SAMPLE_MOMENT", replace(clips.SAMPLE_MOMENT, queries=[(0.5, 0.5)]))
-    monkeypatch.setattr(figures, "corners", lambda *frames, **options: [(0.5, 0.5)])
+    monkeypatch.setattr(excerpts, "corners", lambda *frames, **options: [(0.5, 0.5)])
     page = run_demo(out=tmp_path, frames=2, draws=1, model="midway_pico_untrained")
     html = page.read_text()
     assert "This model is untrained" in html
@@ -104,7 +104,7 @@ def test_untrained_weights_are_labelled_as_such(tmp_path, monkeypatch):
 @pytest.mark.whole
 def test_default_model_finds_the_man_and_the_cars(tmp_path, monkeypatch):
     monkeypatch.setattr(overview, "FRAME_SIDE", 168)
-    monkeypatch.setattr(figures, "FILM_FRAMES", 1)
+    monkeypatch.setattr(excerpts, "PAIRS", 1)
     monkeypatch.setattr(figures, "INPUT_SIDE", 56)
     drawn, names = [], []
     write = overview.write_overview

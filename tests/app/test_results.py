@@ -15,7 +15,8 @@ from tiny_networks import make_deep_net, make_minimal_net
 
 import midway_hub as mh
 from midway_hub._utils.progress import no_progress
-from midway_hub.app import figures, results, selection
+from midway_hub.app import excerpts, figures, results, selection
+from midway_hub.app.capabilities import has_real_classes
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.session import Model, Session, TabState
 from midway_hub.app.work import StoppedError, stoppable
@@ -115,8 +116,8 @@ def test_classes_have_a_legend_of_shares(with_heads):
 
 
 def test_only_classes_of_real_scenes_are_shown(session, with_heads, pico):
-    assert with_heads.model.has_classes
-    assert not Model(TOY_MODEL, pico).has_classes
+    assert has_real_classes(with_heads.model.net)
+    assert not has_real_classes(pico)
 
 
 @pytest.mark.parametrize("levels", [(8, 5, 2), (9, 3), (1,)])
@@ -131,7 +132,7 @@ def test_correspondence_shows_the_chosen_level(session, levels):
 
 
 def test_correspondence_uses_the_clips_pixels(session, monkeypatch):
-    monkeypatch.setattr(figures, "FILM_SIDE", 32)
+    monkeypatch.setattr(excerpts, "PREVIEW_SIDE", 32)
     session.put_place((0.9, 0.8))
     html = results.correspondence(session, no_progress)
     query, at, peak, moved = (
@@ -163,7 +164,7 @@ def test_labels_have_the_original_size(with_heads):
 
 
 def test_page_says_what_was_reduced(with_heads, monkeypatch):
-    monkeypatch.setattr(figures, "FILM_SIDE", 32)
+    monkeypatch.setattr(excerpts, "PREVIEW_SIDE", 32)
     with_heads.choose_frames(0, 2)
     html = results.flow(with_heads, no_progress, results.HEAD, False, 3)
     assert all(fact in html for fact in ("96×64 to 48×32", "steps of 2", "one in 2 frames"))
@@ -192,7 +193,7 @@ def test_points_are_chosen_where_none_were_clicked(with_heads):
 
 
 def test_downloaded_tracks_are_in_pixels_and_frames_of_the_original_video(with_heads, monkeypatch):
-    monkeypatch.setattr(figures, "FILM_SIDE", 32)
+    monkeypatch.setattr(excerpts, "PREVIEW_SIDE", 32)
     with_heads.choose_frames(3, 2)
     with_heads.points.append((0.75, 0.25))
     table = downloads(results.tracks(with_heads, no_progress, None, 3))["tracks.csv"]

@@ -19,6 +19,11 @@ def textures(shifts, size=(96, 128)):
     return [picture[:, 200 + x : 200 + x + size[1]] for x in shifts]
 
 
+def noise_pair(size, seed=0):
+    pixels = np.random.default_rng(seed).integers(0, 256, (2, size[1], size[0], 3), dtype=np.uint8)
+    return [Image.fromarray(frame) for frame in pixels]
+
+
 def write_calm_video(path):
     """Write two seconds at 10 frames per second of a still square on a texture, with a tone of 440 Hz."""
     pixels = textures([0], SIZE[::-1])[0] // 4

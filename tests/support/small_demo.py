@@ -4,5 +4,5 @@
 def shrink_demo(patch):
     """Set the demo's sizes with a `MonkeyPatch`."""
     patch.setattr("midway_hub.app.overview.FRAME_SIDE", 96)
-    patch.setattr("midway_hub.app.figures.FILM_FRAMES", 3)
+    patch.setattr("midway_hub.app.excerpts.PAIRS", 3)
     patch.setattr("midway_hub.app.figures.INPUT_SIDE", 64)
