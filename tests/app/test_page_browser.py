@@ -724,7 +724,10 @@ def test_work_continues_behind_another_tab(page, server, slow, passes, tmp_path)
 
     open_tab(page, "Segmentation")
     slow(0)
-    ends(passes)
+    deadline = time.monotonic() + PATIENCE / 1000
+    while not (folder / "flow.npy").exists():
+        assert time.monotonic() < deadline, "it does not finish behind the other tab"
+        time.sleep(0.2)
     open_tab(page, "Flow")
     assert folder.name in page.get_attribute("#mw-flow video", "src")
     plays(page, "#mw-flow")
