@@ -19,7 +19,7 @@ from video_clips import write_clip
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork
-from midway_hub.app import figures
+from midway_hub.app import capabilities
 from midway_hub.export.writing import export_part
 from midway_hub.hub.completed import completed_folder
 from midway_hub.hub.sources import Resolved
@@ -247,9 +247,9 @@ def test_pipeline_names_the_classes_of_the_default_head():
 
 def test_app_shows_the_default_heads_that_are_available():
     net = MidwayNetwork.from_pretrained("midway_vits")
-    assert (figures.has_flow(net), figures.has_real_classes(net)) == (True, False)
+    assert (capabilities.has_flow(net), capabilities.has_real_classes(net)) == (True, False)
     complete()
-    assert figures.has_real_classes(MidwayNetwork.from_pretrained("midway_vits"))
+    assert capabilities.has_real_classes(MidwayNetwork.from_pretrained("midway_vits"))
 
 
 def test_replica_uses_the_default_head():
