@@ -178,7 +178,7 @@ def test_correspondence_of_4k_says_that_it_is_rounded(page, tmp_path):
     upload(page, tmp_path / "4k.mp4")
     says(page, "#mw-film", "3840×2160")
     page.get_by_role("tab", name="Correspondence").click()
-    says(page, "#mw-correspondence figcaption", "rounded to patches of 154 pixels")  # 16 of 224 rows
+    says(page, "#mw-correspondence figcaption", "rounded to patches of 77 pixels")  # 8 of 224 rows
     page.screenshot(path=tmp_path / "rounded.png", full_page=True)
 
 
