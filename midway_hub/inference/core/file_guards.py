@@ -1,4 +1,7 @@
-"""Keep a command from replacing the files that it reads, and files whose names the user has not given."""
+"""Keep a command from replacing the files that it reads, and files whose names the user has not given.
+
+The modules of `hub` are imported on first use, because flow starts without huggingface_hub.
+"""
 
 import os
 import re
@@ -8,11 +11,9 @@ from pathlib import Path
 
 from midway_hub._utils.files.backups import Backup
 from midway_hub._utils.files.hashes import hash_file, hashed_name
-from midway_hub.hub.cache import own_cache, read_note, write_note
-from midway_hub.hub.weight_files import CONVERSION, CREDITS, GOLDEN, HEADS
 from midway_hub.media.finding import files_in
 
-MODEL_PATTERNS = ("*config.json", "*model*.safetensors*", "*model*.bin*", CONVERSION, CREDITS, GOLDEN, HEADS)
+MODEL_PATTERNS = ("*config.json", "*model*.safetensors*", "*model*.bin*")
 _LIBRARY_PREFIX = re.compile(r"^(transformers:|timm:local-dir:)")  # which a path follows
 
 
@@ -32,11 +33,13 @@ def named_paths(*arguments: object) -> tuple[Path, ...]:
 
 def model_files(*names: str | Path | None) -> Iterator[Path]:
     """Yield the local files that models, heads or classifiers of these names are loaded from, for `check_places`."""
+    from midway_hub.hub.weight_files import CONVERSION, CREDITS, GOLDEN, HEADS
+
     for name in filter(None, names):
         path = Path(_LIBRARY_PREFIX.sub("", str(name))).expanduser()
         if not path.is_dir():
             yield path
-        for pattern in MODEL_PATTERNS:
+        for pattern in (*MODEL_PATTERNS, CONVERSION, CREDITS, GOLDEN, HEADS):
             yield from path.glob(pattern)
 
 
@@ -54,10 +57,18 @@ def keeping_user_files(*outputs: Path | None) -> Iterator[None]:
                 backups.enter_context(Backup(file)).move(file)
         yield
         for file in filter(Path.is_file, files):  # before those that were not written move back
-            write_note(_note_of(file), {"sha256": hash_file(file)})
+            _record_as_written(file)
+
+
+def _record_as_written(file: Path) -> None:
+    from midway_hub.hub.cache import write_note
+
+    write_note(_note_of(file), {"sha256": hash_file(file)})
 
 
 def _is_as_written(file: Path) -> bool:
+    from midway_hub.hub.cache import read_note
+
     recorded = read_note(_note_of(file)).get("sha256")
     with suppress(OSError):
         return recorded is not None and file.is_file() and recorded == hash_file(file)
@@ -65,4 +76,6 @@ def _is_as_written(file: Path) -> bool:
 
 
 def _note_of(file: Path) -> Path:
+    from midway_hub.hub.cache import own_cache
+
     return own_cache(None) / "outputs" / f"{hashed_name(str(file.parent.resolve() / file.name))}.json"
