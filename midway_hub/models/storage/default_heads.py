@@ -26,7 +26,6 @@ from midway_hub.models.heads.staleness import IncompatibleHeadError
 from midway_hub.models.layers.regions import compilers
 from midway_hub.models.provenance import network_name
 from midway_hub.models.storage.head_hint import default_head_name
-from midway_hub.models.storage.load_report import LoadedState
 
 if TYPE_CHECKING:
     from midway_hub.hub.sources import Resolved
@@ -120,7 +119,8 @@ def attach_default_head(net: MidwayNetwork, task: str, *, warn: Callable[[str], 
 
 def name_with_default_heads(net: Any, name: str) -> str:
     """Return what results call a network of some name: a view also names the heads that it adds."""
-    return " + ".join([name, *getattr(net, "loaded_state", LoadedState()).default_heads.values()])
+    heads = net.loaded_state.default_heads.values() if hasattr(net, "loaded_state") else ()
+    return " + ".join([name, *heads])
 
 
 def _view(net: MidwayNetwork) -> MidwayNetwork:

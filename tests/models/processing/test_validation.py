@@ -135,7 +135,7 @@ def test_a_command_makes_nothing_of_what_a_broken_weight_gives(name, checkpoints
 @pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize("name", IN_HALF)
 def test_a_command_makes_nothing_of_what_overflowed_in_float16(name, checkpoints, inputs, tmp_path, monkeypatch):
-    monkeypatch.setattr("midway_hub.models.running.precision._has_cpu_flag", lambda flags: True)  # else in float32
+    monkeypatch.setattr("midway_hub.models.running.precision._is_fast_on_cpu", lambda dtype: True)  # else in float32
     ran, written = run(name, inputs, tmp_path, checkpoints / "overflow", "--dtype", "float16")
     said = " ".join((ran.stdout + ran.stderr).split())
     assert ran.exit_code == 1, said

@@ -77,12 +77,13 @@ def test_threads_get_their_own_flow_from_the_raft_baseline():
     np.testing.assert_allclose(together, [raft(*pair) for pair in pairs], atol=1e-3)
 
 
-def test_an_external_encoder_lists_its_parameters_and_stays_frozen(external):
-    net = copy.deepcopy(external).requires_grad_(True)
+def test_an_external_encoder_lists_its_parameters_and_starts_frozen(external):
+    net = copy.deepcopy(external)
     expected = sum(parameter.numel() for parameter in net.student.parameters())
     assert net.num_parameters() == sum(parameter.numel() for parameter in net.encoder().parameters()) == expected > 0
     assert not any(parameter.requires_grad for parameter in net.parameters())
     assert net.state_dict().keys() == dict(net.named_parameters()).keys()
+    assert all(parameter.requires_grad for parameter in net.requires_grad_(True).parameters())
 
 
 @pytest.mark.whole
