@@ -4,7 +4,8 @@
 
 The default model encodes the first 30 frames of each video in the folder VIDEOS. These files are then copied under
 other names, for collections of up to 100,000 videos, which takes 4 GB of temporary space. Times are medians of CPU time
-on one thread, with the files in the page cache. The bytes that are read with a cold cache are measured only on Linux.
+on one thread, and assume that the files stay in the page cache. The bytes read with a cold cache are measured only
+on Linux.
 """
 
 import argparse
