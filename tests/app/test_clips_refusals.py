@@ -108,7 +108,7 @@ def test_truncated_upload_is_logged_once(session, video, caplog, name):
     with log_warnings_once():
         session.open_uploaded([file], no_progress)
         pickers.draw_query(session)
-    assert len(caplog.messages) == 1
+    assert sum("upload_0" in message for message in caplog.messages) == 1  # flow may also warn, once per process
 
 
 def repair_of(session, upload):
