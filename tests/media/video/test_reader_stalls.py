@@ -42,11 +42,12 @@ def test_stalled_read_releases_a_closed_reader(tmp_path, monkeypatch):
 @pytest.mark.whole
 def test_ctrl_c_ends_a_program_whose_read_has_stalled(tmp_path):
     program = """
-import os, signal, sys, threading
+import os, signal, sys, threading, time
 from midway_hub.media.video import open_video, reader
 signal.signal(signal.SIGINT, signal.default_int_handler)
 reader.READ_TIMEOUT = 0.01
 def stall(numbers):
+    time.sleep(0.3)  # Python misses a signal that arrives just as the main thread begins to wait for a lock
     os.kill(os.getpid(), signal.SIGINT)
     threading.Event().wait()
 with open_video(sys.argv[1]) as video:
