@@ -4,6 +4,7 @@ An output is often named after its video's file alone, which does not tell `trai
 also records its *listed path*. The folders of an absolute path may name the user, and are recorded only as digests.
 """
 
+import os
 import posixpath
 import re
 import unicodedata
@@ -34,7 +35,7 @@ def folder_name(path: str) -> str:
 
 def with_split_folder(paths: Sequence[str], listing: Path) -> list[str]:
     """Begin a list's relative paths with its folder if that is a split, as in `train/metadata.csv`."""
-    folder = listing.resolve().parent.name
+    folder = Path(os.path.abspath(listing)).parent.name  # noqa: PTH100  # the Hub's cache links each file elsewhere
     if not is_split_name(folder):
         return [*paths]
     return [path if _ABSOLUTE.match(path) or path.startswith("../") else f"{folder}/{path}" for path in paths]

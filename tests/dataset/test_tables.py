@@ -242,6 +242,16 @@ def test_splits_with_equal_names_stay_apart(net, tmp_path, is_absolute):
     assert [lengths(mh.FeatureDataset("both", table=table)) for table in tables.values()] == [[2], [3]]
 
 
+def test_linked_table_keeps_its_split(net):
+    for length, split in enumerate(["train", "test"], start=2):
+        write_clip(f"data/{split}/001.mp4", length, length)
+        Path(f"data/{split}/metadata.csv").symlink_to(Path(write(f"blobs/{length}", "file_name\n001.mp4\n")).resolve())
+    extract_features(net, "data/train/metadata.csv", "features", **SMALL)
+    assert lengths(mh.FeatureDataset("features", table="data/train/metadata.csv")) == [2]
+    with pytest.raises(FileNotFoundError, match="001"):
+        mh.FeatureDataset("features", table="data/test/metadata.csv")
+
+
 @pytest.mark.parametrize("header", ["id,label", "Name,Class", "path,labels", "path,target"])
 def test_other_headers_are_no_rows(features, header):
     data = mh.FeatureDataset(features, table=write("labels.csv", f"{header}\nwave/b,1\njump/c,0\n"))
