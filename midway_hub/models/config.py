@@ -240,7 +240,11 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, PreTrainedConfig):
         if self.label_names == DEFAULT_LABELS and not two_labels:
             self.set_labels(self.head_labels if self.labels_of == "segmentation" else DEFAULT_LABELS)
 
+    # transformers makes each subclass a dataclass, whose own comparison would see none of the arguments above.
+    __eq__ = PreTrainedConfig.__eq__
+
     def __setattr__(self, name: str, value: Any) -> None:
+        """Notice `config.num_labels = 2`, which leaves the same `id2label` as a configuration without labels has."""
         super().__setattr__(name, value)
         if name in ("num_labels", "id2label"):
             self.__dict__.pop("two_labels", None)

@@ -20,6 +20,12 @@ def test_a_saved_config_comes_back_equal(tmp_path):
     assert loaded.levels == [9, 3]
 
 
+@pytest.mark.parametrize("change", [{"depth": 10}, {"levels": (8,)}, {"pair_decoder": {"depth": 2}}])
+def test_other_architectures_are_unequal(change):
+    assert MidwayConfig(**change) == MidwayConfig(**change)
+    assert MidwayConfig(**change) != MidwayConfig()
+
+
 def test_transformers_names_mean_the_same_numbers():
     config = MidwayConfig(embed_dim=128, num_heads=4, backward_heads=4, predictor_heads=4)
     assert (config.hidden_size, config.num_attention_heads, config.num_hidden_layers) == (128, 4, 12)
