@@ -175,10 +175,9 @@ def _encoder(config: MidwayConfig) -> str:
 
 
 def _heads(config: MidwayConfig) -> dict[str, str]:
-    from midway_hub.models.heads.base import head_config
-
-    stored = {task: getattr(config, f"{task}_head") for task in HEAD_TASKS}
-    return {f"{task} head": head_config(task, head).describe() if head else "none" for task, head in stored.items()}
+    heads = {task: head.describe() for task, head in config.head_configs.items()}
+    heads |= dict.fromkeys(getattr(config, "stale_heads", ()), "unusable, since the encoder was finetuned without it")
+    return {f"{task} head": heads.get(task, "none") for task in HEAD_TASKS}
 
 
 def excerpt(card: str) -> str:

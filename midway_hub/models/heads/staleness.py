@@ -20,14 +20,14 @@ class HeadHistory:
 
     Attributes:
         encoder: A sample of the encoder's weights at that moment.
-        norms: One of its normalisation layers alone. Training changes these, and merging an adapter does not.
+        vectors: One of its biases and scales alone. Training changes these, and merging a LoRA adapter does not.
         head: One of the head's.
         was_stale: Whether the head had been left behind by then.
         had_gradient: Whether a backward pass has gone through the head since, even if it is frozen.
     """
 
     encoder: Tensor
-    norms: Tensor
+    vectors: Tensor
     head: Tensor
     was_stale: bool = False
     had_gradient: bool = False
@@ -36,7 +36,7 @@ class HeadHistory:
     def start(cls, encoder: nn.Module, head: nn.Module, *, was_stale: bool = False) -> Self:
         return cls(
             encoder=sample_weights(_body(encoder)),
-            norms=sample_weights(_body(encoder, "norm")),
+            vectors=sample_weights(_body(encoder, only_vectors=True)),
             head=sample_weights(head),
             was_stale=was_stale,
         )
@@ -54,7 +54,7 @@ class HeadHistory:
         body = _body(encoder)
         if was_unfrozen or any(parameter.requires_grad for parameter in body.parameters()):
             return self.was_stale or differs_from_sample(body, self.encoder)
-        return self.was_stale or differs_from_sample(_body(encoder, "norm"), self.norms)
+        return self.was_stale or differs_from_sample(_body(encoder, only_vectors=True), self.vectors)
 
 
 def start_histories(net: Any, stale: Container[str]) -> dict[str, HeadHistory]:
@@ -84,10 +84,12 @@ def stale_heads(net: Any) -> list[str]:
     ]
 
 
-def _body(encoder: nn.Module, kind: str = "") -> nn.Module:
-    """Return an encoder's weights without a classifier on top; with `kind`, only those whose names contain it."""
+def _body(encoder: nn.Module, *, only_vectors: bool = False) -> nn.Module:
+    """Return an encoder's weights without a classifier on top."""
     return nn.ParameterList(
-        each for name, each in encoder.named_parameters() if kind in name and not name.startswith("head.")
+        each
+        for name, each in encoder.named_parameters()
+        if not name.startswith("head.") and (each.ndim == 1 or not only_vectors)
     )
 
 

@@ -9,6 +9,7 @@ from contextlib import nullcontext
 import numpy as np
 import pytest
 import torch
+from commands import run_cli
 from peft import LoraConfig, get_peft_model
 from safetensors.torch import load, save_file
 from tiny_networks import WARPING, make_minimal_net
@@ -377,18 +378,21 @@ def test_head_that_was_left_behind_is_refused(kind, checkpoints, tmp_path):
         with pytest.raises(IncompatibleHeadError, match="segmentation"):
             use()
 
+    assert "unusable" in run_cli("info", str(tmp_path / "second")).output
     assert loaded.encode(PIXELS).last.isfinite().all()
     assert reloaded(step(loaded), tmp_path / "third").segment(PIXELS).classes == HEAD["classes"]
 
 
 @pytest.mark.filterwarnings("ignore:Training the encoder")
 @pytest.mark.matrix
-@pytest.mark.parametrize("way", ["unfreeze_encoder", "requires_grad_", "one block", "matrices"])
+@pytest.mark.parametrize("way", ["unfreeze_encoder", "requires_grad_", "one block", "attention", "matrices"])
 @pytest.mark.parametrize("kind", ["ema", "shared", "published"])
 def test_head_stays_refused_after_freezing_again(kind, way, checkpoints, tmp_path):
     net = MidwayNetwork.from_pretrained(checkpoints[kind]).requires_grad_(False)
     if way == "one block":
         net.encoder().blocks[-1].requires_grad_(True)
+    elif way == "attention":
+        net.encoder().blocks[-1].attn.requires_grad_(True)
     elif way == "matrices":
         for parameter in net.unfreeze_encoder().parameters():
             parameter.requires_grad_(parameter.ndim == 2)
