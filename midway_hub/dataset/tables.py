@@ -1,6 +1,7 @@
 """Which file of features belongs to each row of a table. The videos are not looked for, and need not exist."""
 
 import os
+import shlex
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from functools import cached_property
@@ -11,7 +12,13 @@ from midway_hub._utils.messages import some_of
 from midway_hub.inference.features.folders import ExtractedFile
 from midway_hub.media.finding import IMAGE_SUFFIXES, VIDEO_SUFFIXES
 from midway_hub.media.list_parsing import ListedClip, parse_data_frame, parse_lines, trimmed_name
-from midway_hub.media.listed_paths import endings, normal_path, with_hashed_folders, with_split_folder
+from midway_hub.media.listed_paths import (
+    endings,
+    is_of_other_split,
+    normal_path,
+    with_hashed_folders,
+    with_split_folder,
+)
 from midway_hub.media.path_lists import spellings
 from midway_hub.media.splits import SPLITS
 from midway_hub.media.text import read_lines
@@ -82,7 +89,8 @@ class MatchedTable:
         selected = [(position, file) for position in positions if (file := self.files[position]) is not None]
         if len(selected) < len(positions) and not (skip_missing and selected):
             first = next(position for position in positions if self.files[position] is None)
-            command = f"midway-hub {self._stored[0].settings['kind']} {self._path or 'TABLE.csv'} -o {self._folder}"
+            kind = self._stored[0].settings["kind"]
+            command = shlex.join(["midway-hub", kind, str(self._path or "TABLE.csv"), "-o", str(self._folder)])
             hint = ", or pass skip_missing=True" if selected else f". It has sources such as {self._stored[0].source}"
             raise FileNotFoundError(
                 f"{len(positions) - len(selected)} of {len(positions)} rows have no file in {self._folder}, such as "
@@ -107,6 +115,8 @@ class MatchedTable:
             candidates = self._index.find(path, row.seconds)
             if has_youtube_ids and row.seconds:
                 candidates = [*candidates, *self._index.find(trimmed_name(path, row.seconds), None)]
+            if self._path:
+                candidates = [file for file in candidates if not is_of_other_split(file.listed_path, path, self._path)]
             if len(candidates) > 1:
                 raise ValueError(
                     f"{self.place_of(position)}: several files fit {_describe(row)}: "

@@ -242,6 +242,31 @@ def test_splits_with_equal_names_stay_apart(net, tmp_path, is_absolute):
     assert [lengths(mh.FeatureDataset("both", table=table)) for table in tables.values()] == [[2], [3]]
 
 
+@pytest.mark.parametrize(("lists", "name"), [("data", "001.mp4"), ("data", "a/001"), ("data/annotations", "001.mp4")])
+def test_tables_named_as_splits_stay_apart(net, lists, name):
+    tables = [write(f"{lists}/{split}.csv", f"path,label\n{name},a\n") for split in ("train", "test")]
+    for length, split in enumerate(["train", "test"], start=2):
+        write_clip(Path("data", split, name).with_suffix(".mp4"), length, length)
+    extract_features(net, tables[0], "features/first", **SMALL)
+    with pytest.raises(FileNotFoundError, match="001"):
+        mh.FeatureDataset("features", table=tables[1])
+    extract_features(net, tables[1], "features/second", **SMALL)
+    assert [lengths(mh.FeatureDataset("features", table=table)) for table in tables] == [[2], [3]]
+
+
+@pytest.mark.parametrize("name", ["001.mp4", "train/001.mp4"])
+def test_validation_table_of_training_clips(net, name):
+    write_clip("data/train/001.mp4", 2)
+    table = write("data/val.csv", f"path,label\n{name},a\n")
+    extract_features(net, table, "features", **SMALL)
+    assert lengths(mh.FeatureDataset("features", table=table)) == [2]
+
+
+def test_suggested_command_quotes_paths(features):
+    with pytest.raises(FileNotFoundError, match=r"features 'my labels\.csv' -o"):
+        mh.FeatureDataset(features, table=write("my labels.csv", "path,label\ngone.mp4,a\n"))
+
+
 def test_linked_table_keeps_its_split(net):
     for length, split in enumerate(["train", "test"], start=2):
         write_clip(f"data/{split}/001.mp4", length, length)
