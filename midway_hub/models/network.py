@@ -738,6 +738,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
     def _weights_loaded(self, encoder: AnyEncoder | None) -> None:
         if encoder is not None:
             self.student = published_encoder(self.config, encoder).to(self.device, self.dtype)
+        self._choose_attention()
         trainable.set_default_flags(self)
 
     def _frozen_by_default(self, config: MidwayConfig) -> list[nn.Module]:

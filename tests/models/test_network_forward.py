@@ -74,6 +74,13 @@ def test_values_are_those_of_dinov2(dinov2, name):
         assert_close(output[field], expected[field], atol=2e-3, rtol=1e-3)
 
 
+@pytest.mark.whole
+@pytest.mark.parametrize("name", ["midway_dinov2_v3", "dinov2_small"])
+def test_eager_attention_reaches_a_downloaded_encoder(name):
+    net = MidwayNetwork.from_pretrained(name, attn_implementation="eager")
+    assert not any(block.attn.fused_attn for block in net.encoder().blocks)
+
+
 @torch.no_grad()
 def test_external_encoder_gives_its_own_states(tmp_path):
     sizes = {"hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2, "patch_size": 16, "image_size": 32}

@@ -274,7 +274,6 @@ def _load_files(
         _attach_classifiers(model, files, shapes)
     model._weights_loaded(encoder)
     restore_flags(model, flags)
-    model._choose_attention()
     model.image_processor = processor
     model.origins = origins_of(files)
     return model, info
