@@ -44,7 +44,7 @@ class Entry:
     record: RunRecord | None = None
 
 
-@dataclass(frozen=True)
+@dataclass
 class Row:
     """A network, or several that differ only in their seed."""
 

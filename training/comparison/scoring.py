@@ -1,7 +1,7 @@
 """Score runs and checkpoints, one encoder at a time."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import groupby, islice
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -101,14 +101,13 @@ def _score_rows(run_settings: RunSettings, probes: _Probes, device: torch.device
     rows = [Row(_names(group), entries=[]) for group in groups]
     start_row = Row(_names(first), entries=[], is_reference=True)
     filter_row = Row("fixed filters", entries=[], is_reference=True)
-    start_title = ""  # such as "untrained start"; loading a start tells which
 
     def load() -> Iterator[_Loaded]:
         """Yield the starts just before their runs, with which they may share a frozen encoder."""
-        nonlocal start_title
         for candidate in first:
-            start_title, network = candidate.load_start()
-            yield _Loaded(start_row, Candidate(f"{start_title} of {candidate.name}"), network.to(device))
+            title, network = candidate.load_start()  # such as "untrained start", which only loading tells
+            start_row.name = f"{title} of {_names(first)}"
+            yield _Loaded(start_row, Candidate(f"{title} of {candidate.name}"), network.to(device))
         for group, row in sorted(zip(groups, rows, strict=True), key=lambda pair: pair[0] is not first):
             yield from (_Loaded(row, candidate, candidate.load().to(device)) for candidate in group)
         yield _Loaded(filter_row, Candidate(filter_row.name), FixedFilters())
@@ -123,7 +122,7 @@ def _score_rows(run_settings: RunSettings, probes: _Probes, device: torch.device
                 loaded.row.settings.update(run_settings.differing_values(loaded.candidate, loaded.network))
             done += len(together)
             progress("scoring", done, total)
-    return [*rows, replace(start_row, name=f"{start_title} of {start_row.name}"), filter_row]
+    return [*rows, start_row, filter_row]
 
 
 class _Loaded(NamedTuple):

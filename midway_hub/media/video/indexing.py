@@ -92,7 +92,7 @@ def index_video(path: Path, stream: int | None = None) -> VideoIndex:
             end=end,
             packets=packets,
             only_idr=scan.only_idr,
-            announced=video.frames - sum(row[4] for row in scan.rows) if video.frames else None,
+            announced=video.frames - int(scan.packets().discard.sum()) if video.frames else None,
             cut=cut,
             start_time=start_time,
             transfer=int(video.codec_context.color_trc),
@@ -142,25 +142,22 @@ class Scan:
                 if broken_at is not None and (packet.pos or 0) >= broken_at:
                     self.tail_error = f"the container is damaged at byte {broken_at}"
                     break
-                self._note(packet)
+                pts, dts = ticks(packet.pts), ticks(packet.dts)
+                self.rows.append((pts, dts, packet.size, packet.is_keyframe, packet.is_discard, packet.is_corrupt))
+                self.durations[pts] = packet.duration or 0
                 if h264 and packet.is_keyframe and not h264.has_idr(packet):
                     self.only_idr = False
                 if len(self.head) < _HEAD_FRAMES and (len(self.rows) <= _HEAD_PACKETS or not self.head):
-                    self._look(context, packet)
+                    self._decode_head(context, packet)
         except av.FFmpegError as error:
             self.tail_error = why(error)
         if len(self.head) < _HEAD_FRAMES:
-            self._look(context, None)
-        while self.rows and self.rows[-1][-1]:
+            self._decode_head(context, None)
+        while self.rows and self.rows[-1][-1]:  # corrupt
             self.rows.pop()
             self.tail_error = self.tail_error or "it ends in the middle of a frame"
 
-    def _note(self, packet: Packet) -> None:
-        pts, dts = ticks(packet.pts), ticks(packet.dts)
-        self.rows.append((pts, dts, packet.size, packet.is_keyframe, packet.is_discard, packet.is_corrupt))
-        self.durations[pts] = packet.duration or 0
-
-    def _look(self, context: Any, packet: Packet | None) -> None:
+    def _decode_head(self, context: Any, packet: Packet | None) -> None:
         import av
 
         try:
@@ -335,10 +332,11 @@ def _count_packets(path: Path, stream: int) -> int:
 def _geometry(frame: VideoFrame, video: VideoStream) -> dict[str, Any]:
     """Displayed size, pixel shape and orientation, from the display matrix (16.16 fixed point, row by row)."""
     matrix = (1, 0, 0, 1)
-    if found := _display_matrix(frame, video.codec_context.codec.canonical_name):
-        a, b, c, d = found
+    if stored := _display_matrix(frame, video.codec_context.codec.canonical_name):
+        a, b, c, d = stored
         straight = abs(a) + abs(d) >= abs(b) + abs(c)
-        matrix = (_sign(a), 0, 0, _sign(d)) if straight else (0, _sign(b), _sign(c), 0)
+        a, b, c, d = (-1 if value < 0 else 1 for value in stored)
+        matrix = (a, 0, 0, d) if straight else (0, b, c, 0)
     width, height = (frame.width, frame.height) if matrix[0] else (frame.height, frame.width)
     aspect = _fraction(video.sample_aspect_ratio or 1)  # the container's, or else the codec's
     return {"width": width, "height": height, "matrix": matrix, "pixel_aspect": aspect if matrix[0] else 1 / aspect}
@@ -351,7 +349,9 @@ def _display_matrix(frame: VideoFrame, codec: str) -> tuple[int, int, int, int] 
     profiles are taken off first; of what its FFmpeg knows and it does not, such as EXIF in Motion JPEG, it makes an
     error, so that only the rotation is left to ask for.
     """
-    shown = _without_profile(frame) if codec in _PROFILED else frame
+    shown = frame
+    if codec in _PROFILED:
+        shown = FilterGraph.chain(frame, Fraction(1), ("sidedata", "mode=delete:type=ICC_PROFILE"))(frame)
     try:
         stored = shown.side_data.get("DISPLAYMATRIX")
     except ValueError:
@@ -360,11 +360,3 @@ def _display_matrix(frame: VideoFrame, codec: str) -> tuple[int, int, int, int] 
         return None
     a, b, _, c, d = np.frombuffer(bytes(stored), np.int32)[:5].tolist()
     return a, b, c, d
-
-
-def _without_profile(frame: VideoFrame) -> VideoFrame:
-    return FilterGraph.chain(frame, Fraction(1), ("sidedata", "mode=delete:type=ICC_PROFILE"))(frame)
-
-
-def _sign(value: int) -> int:
-    return -1 if value < 0 else 1
