@@ -1,4 +1,7 @@
-"""Download the files of a Hub repository into the Hugging Face cache, and verify their checksums."""
+"""Download the files of a Hub repository into the Hugging Face cache, and verify their checksums.
+
+The cached reference of a branch such as `main` is updated only after all files of the new commit have arrived.
+"""
 
 import os
 import re

@@ -2,6 +2,7 @@
 
 The other tasks of a step may run the same command, another one, or none. So each task leaves a marker in the output
 folder, does its own share, and then the share of every rank that has left no marker. The last one removes them.
+A task waits up to 15 seconds for the others to start. If each has other inputs, `RANK=0 WORLD_SIZE=1` skips that wait.
 
 With torchrun or `--shard`, a process does only its own share.
 """

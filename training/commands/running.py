@@ -553,7 +553,7 @@ def submit(
     """Submit a run, or the chain of `reproduce`, to Slurm. It is requeued and resumed until it has finished.
 
     The settings are checked before the job is queued, but the data are not read: the --dry-run of the command that
-    trains checks them too.
+    trains checks them too. If your cluster requires Slurm's --wckey, set the environment variable SBATCH_WCKEY.
 
     Examples: submit midway_vits videos=/data/bdd_pack --processes 2 -o runs/midway_vits
 

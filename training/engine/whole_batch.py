@@ -2,6 +2,9 @@
 
 They are shared in the steps of a `Trainable` that `counts_pixels`, whose passes and processes must all make the same
 calls in the same order. Anywhere else, a pass is its own batch.
+
+A per-pixel loss is averaged over all labelled pixels of the batch. With gradient accumulation, every micro-batch except
+the first therefore takes an extra forward pass, which counts the pixels that enter the loss.
 """
 
 from collections.abc import Iterator

@@ -2,6 +2,9 @@
 
 `load_features`, `load_motion` and `FeatureDataset` find and check their files here, and the commands use the same rule
 before they add a file. This module imports no model code, since every worker of a `DataLoader` imports it.
+
+The files of a folder share their command, model, `--motion`, `--size`, `--dtype`, `--network` and `--stretch`. Files
+with latents also share `--gap` and `--sample-fps`. `--keep`, `--layers`, `--every` and `--frame-rate` may differ.
 """
 
 import math

@@ -135,7 +135,8 @@ class SegmentationResult(Result):
 
             In COCO's JSON, an image's `id` is its frame plus 1. `track_id` and `attributes.track_id` are the object's
             id. So is `category_id`, plus 1 if the ids count from 0, as the classes of `segment` do. Objects of one name
-            share the first one's category. `score` is the mean probability of the mask's pixels.
+            share the first one's category. `score` is the mean probability of the mask's pixels. CVAT imports each
+            frame's masks separately, because it cannot link masks into tracks.
 
             The frames in `images` are JPEG files such as `clip_00012.jpg`. An image there is replaced only if the JSON
             that is replaced names it.

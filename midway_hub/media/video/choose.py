@@ -81,6 +81,7 @@ def open_video(
         automatically.
 
         Pixels of 16 bits are scaled to the smallest bit depth that fits the whole clip, which is read once to find it.
+        If they span less than a quarter of that scale, they are stretched. Floats in [0, 1] keep their own scale.
         The first frame sets the scale of an iterator, a `MotionStream` or a frame-by-frame tracker. Later values that
         exceed this scale by up to a quarter are clipped, and larger ones raise a ValueError. Colour clips are rounded
         to 8 bits after scaling.

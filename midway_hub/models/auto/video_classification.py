@@ -83,7 +83,11 @@ class MidwayForVideoClassification(MidwayNetwork):
 
     For LoRA, first call `remove_head("segmentation")`, since that head also has a `classifier`. Then use
     `target_modules=["qkv"]` and `modules_to_save=["classifier"]`. Save the result of `merge_and_unload()` for
-    `midway_hub.classify` and the pipeline.
+    `midway_hub.classify` and the pipeline. If you keep the adapter instead, save `model.video_processor` in its folder
+    after training, because that file stores the `problem_type`.
+
+    `midway_hub.classify` runs a model with multiple labels, but no regression. It streams a long video, whereas the
+    model and the pipeline keep the frames of all its sections in memory. `AutoVideoProcessor` loads the processor too.
 
     Raises:
         ValueError: The checkpoint has no dynamics, or `config.num_frames` is less than 2.

@@ -1,7 +1,9 @@
 """The heads that answer `flow` and `segment` for registered checkpoints that have none, such as the authors'.
 
 Attaching them would change what a released name means: its state dict, its parameters and its digest. So a call runs
-on a *view*, a shallow copy of the network that shares all its modules and has the frozen head as well.
+on a *view*, a shallow copy of the network that shares all its modules and has the frozen head as well. Passing the
+head alone would not do: its configuration, normalisation and source enter the digest and the credits that outputs
+record, and every task and job reads these from the network.
 
 `has_flow_head` stays False, and results name the head, as in `midway_vits_bdd100k + all_pairs_flow_head_v3`. `evaluate`
 never uses a default head, and `track` does only with `method="flow"`. Exports, `classes=` of `from_pretrained` and

@@ -75,6 +75,10 @@ def propagation(
     predictions are saved as indexed PNGs in the DAVIS layout. Each encoder gets the normalisation that it was trained
     with, except under --protocol dino_as_released.
 
+    A mask may be an 8-bit greyscale PNG with ids below 128, unless it could also be read as one white object. The first
+    frame's mask must contain an object. If another object appears later, the method is given its first mask, and the
+    object is scored from the next frame on.
+
     Examples: evaluate propagation --dataset davis --root /data/DAVIS -m midway_vits_bdd100k -o results/davis
 
     evaluate propagation --dataset davis --root /data/DAVIS -m timm:vit_small_patch16_224.dino --protocol dino
