@@ -88,7 +88,7 @@ def locate_clips(parsed: ClipList, listing: Path) -> list[ListedClip]:
         paths = [listed_path(listing.parent, text) for text in written]
     else:
         paths = locate_paths(written, listing, is_published=is_published)
-    recorded = listed_paths(written, paths, listing)
+    recorded = listed_paths(written, [Path(path).name for path in paths], listing)
     return [replace(clip, path=path, listed_path=each) for clip, path, each in zip(clips, paths, recorded, strict=True)]
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from midway_hub._utils.files.hashes import hashed_name
 from midway_hub.media.path_lists import unescaped
-from midway_hub.media.splits import is_split_name, shared_parts, split_of
+from midway_hub.media.splits import is_split_name, shared_parts
 
 LISTED_PATH = "listed_path"  # key of a file's metadata
 DIGEST_DIGITS = 8  # for a folder of an absolute path
@@ -41,16 +41,16 @@ def with_split_folder(paths: Sequence[str], listing: Path) -> list[str]:
     return [path if _ABSOLUTE.match(path) or path.startswith("../") else f"{folder}/{path}" for path in paths]
 
 
-def listed_paths(written: Sequence[str], located: Sequence[str], listing: Path) -> list[str]:
+def listed_paths(written: Sequence[str], names: Sequence[str], listing: Path) -> list[str]:
     """Return what the features of a list's clips record.
 
     Args:
         written: The paths as the list writes them.
-        located: The file or folder that each one means, with an extension that the list may have left out.
+        names: The name of the file or folder that each one means, with an extension that the list may have left out.
         listing: The list.
     """
     folders = [posixpath.dirname(normal_path(text)) for text in written]
-    paths = [_spelled(folder, Path(path), listing) for folder, path in zip(folders, located, strict=True)]
+    paths = [posixpath.join(folder, name) for folder, name in zip(folders, names, strict=True)]
     paths = with_split_folder([unicodedata.normalize("NFC", path) for path in paths], listing)
 
     # Absolute paths begin with the last folder that they share, so that the dataset may move; or with their split.
@@ -58,20 +58,6 @@ def listed_paths(written: Sequence[str], located: Sequence[str], listing: Path) 
     splits = [depth for depth, name in enumerate(shared) if is_split_name(name)]
     depth = splits[-1] if splits else max(len(shared) - 1, 0)
     return [with_hashed_folders("/".join(path.split("/")[depth:])) if _ABSOLUTE.match(path) else path for path in paths]
-
-
-def _spelled(folder: str, located: Path, listing: Path) -> str:
-    """Join a written folder and its clip's name. Where `train.csv` has meant the clips in `train/`, begin with that."""
-    path = posixpath.join(folder, located.name)
-    root = located.parts[: -path.count("/") - 1]
-    return f"{listing.stem}/{path}" if root[-1:] == (listing.stem,) and is_split_name(listing.stem) else path
-
-
-def is_of_other_split(recorded: str, written: str, listing: Path) -> bool:
-    """Return whether a listed path such as `train/001.mp4` cannot be the one that `test.csv` writes as `001.mp4`."""
-    folder = recorded.rpartition("/")[0].partition("/")[0]
-    are_splits = is_split_name(listing.stem) and is_split_name(folder)
-    return are_splits and split_of(folder) != split_of(listing.stem) and folder not in written.split("/")
 
 
 def with_hashed_folders(path: str) -> str:

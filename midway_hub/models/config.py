@@ -243,6 +243,10 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, PreTrainedConfig):
     # transformers makes each subclass a dataclass, whose own comparison would see none of the arguments above.
     __eq__ = PreTrainedConfig.__eq__
 
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        cls.__eq__ = cls.__eq__  # type: ignore[method-assign]  # a dataclass replaces a method that is only inherited
+        super().__init_subclass__(**kwargs)
+
     def __setattr__(self, name: str, value: Any) -> None:
         """Notice `config.num_labels = 2`, which leaves the same `id2label` as a configuration without labels has."""
         super().__setattr__(name, value)

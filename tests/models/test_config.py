@@ -21,9 +21,10 @@ def test_a_saved_config_comes_back_equal(tmp_path):
 
 
 @pytest.mark.parametrize("change", [{"depth": 10}, {"levels": (8,)}, {"pair_decoder": {"depth": 2}}])
-def test_other_architectures_are_unequal(change):
-    assert MidwayConfig(**change) == MidwayConfig(**change)
-    assert MidwayConfig(**change) != MidwayConfig()
+@pytest.mark.parametrize("kind", [MidwayConfig, type("Subclass", (MidwayConfig,), {})])
+def test_other_architectures_are_unequal(kind, change):
+    assert kind(**change) == kind(**change)
+    assert kind(**change) != kind()
 
 
 def test_transformers_names_mean_the_same_numbers():
