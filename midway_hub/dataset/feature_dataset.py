@@ -62,7 +62,8 @@ class FeatureDataset(Dataset[dict[str, Any]]):
     With a table, the items follow its rows, and files that no row names are left out. A row belongs to the file with
     its path and its times. If no path is equal, one must end with the other, and the row may lack the extension. The
     videos need not exist any more. If the videos of different splits share names such as `001.mp4`, write the split's
-    folder in each path, keep each table in that folder, or name it after that folder, as `train.csv` for `train/`.
+    folder in each path, or keep each table in that folder. A `train.csv` also means the clips in `train/`, as long as
+    they exist.
 
     Args:
         folder: The command's output folder, or one of its files.

@@ -1,4 +1,4 @@
-"""Which file of features belongs to each row of a table. The videos are not looked for, and need not exist."""
+"""Which file of features belongs to each row of a table. The videos need not exist."""
 
 import os
 import shlex
@@ -12,13 +12,7 @@ from midway_hub._utils.messages import some_of
 from midway_hub.inference.features.folders import ExtractedFile
 from midway_hub.media.finding import IMAGE_SUFFIXES, VIDEO_SUFFIXES
 from midway_hub.media.list_parsing import ListedClip, parse_data_frame, parse_lines, trimmed_name
-from midway_hub.media.listed_paths import (
-    endings,
-    is_of_other_split,
-    normal_path,
-    with_hashed_folders,
-    with_split_folder,
-)
+from midway_hub.media.listed_paths import endings, normal_path, with_hashed_folders, with_split_folder
 from midway_hub.media.path_lists import spellings
 from midway_hub.media.splits import SPLITS
 from midway_hub.media.text import read_lines
@@ -115,8 +109,6 @@ class MatchedTable:
             candidates = self._index.find(path, row.seconds)
             if has_youtube_ids and row.seconds:
                 candidates = [*candidates, *self._index.find(trimmed_name(path, row.seconds), None)]
-            if self._path:
-                candidates = [file for file in candidates if not is_of_other_split(file.listed_path, path, self._path)]
             if len(candidates) > 1:
                 raise ValueError(
                     f"{self.place_of(position)}: several files fit {_describe(row)}: "

@@ -12,11 +12,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from midway_hub._utils.files.hashes import hashed_name
+from midway_hub.media.finding import VIDEO_SUFFIXES
 from midway_hub.media.path_lists import unescaped
 from midway_hub.media.splits import is_split_name, shared_parts
 
 LISTED_PATH = "listed_path"  # key of a file's metadata
 DIGEST_DIGITS = 8  # for a folder of an absolute path
+PROBES = 10  # paths of a list that are looked for in the folder of its name
 
 _COMMENT = re.compile(r"(\.\w+\W?)\s+#[^/\\]*$")
 _ABSOLUTE = re.compile(r"/|[A-Za-z]:/")
@@ -34,11 +36,26 @@ def folder_name(path: str) -> str:
 
 
 def with_split_folder(paths: Sequence[str], listing: Path) -> list[str]:
-    """Begin a list's relative paths with its folder if that is a split, as in `train/metadata.csv`."""
-    folder = Path(os.path.abspath(listing)).parent.name  # noqa: PTH100  # the Hub's cache links each file elsewhere
-    if not is_split_name(folder):
+    """Begin a list's relative paths with the folder of their split.
+
+    That is `train` for `train/metadata.csv`, and for a `train.csv` whose clips lie in `train/`.
+    """
+    folder = Path(os.path.abspath(listing)).parent  # noqa: PTH100  # the Hub's cache links each file elsewhere
+    if is_split_name(folder.name):
+        split = folder.name
+    elif is_split_name(listing.stem) and _lie_in(listing.stem, paths[:: len(paths) // PROBES + 1], folder):
+        split = listing.stem
+    else:
         return [*paths]
-    return [path if _ABSOLUTE.match(path) or path.startswith("../") else f"{folder}/{path}" for path in paths]
+    return [path if _ABSOLUTE.match(path) or path.startswith("../") else f"{split}/{path}" for path in paths]
+
+
+def _lie_in(name: str, paths: Sequence[str], folder: Path) -> bool:
+    """Return whether clips are not in a list's folder, but in its subfolder or sibling of some name."""
+    files = [path + suffix for path in paths for suffix in ("", *VIDEO_SUFFIXES)]  # a path may lack the extension
+    roots = (folder, folder / name, folder.parent / name)
+    beside, below, in_sibling = (any((root / file).exists() for file in files) for root in roots)
+    return not beside and (below or in_sibling)
 
 
 def listed_paths(written: Sequence[str], names: Sequence[str], listing: Path) -> list[str]:

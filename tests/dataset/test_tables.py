@@ -242,22 +242,36 @@ def test_splits_with_equal_names_stay_apart(net, tmp_path, is_absolute):
     assert [lengths(mh.FeatureDataset("both", table=table)) for table in tables.values()] == [[2], [3]]
 
 
+@pytest.mark.parametrize("from_table", [True, False])
 @pytest.mark.parametrize(("lists", "name"), [("data", "001.mp4"), ("data", "a/001"), ("data/annotations", "001.mp4")])
-def test_tables_named_as_splits_stay_apart(net, lists, name):
-    tables = [write(f"{lists}/{split}.csv", f"path,label\n{name},a\n") for split in ("train", "test")]
-    for length, split in enumerate(["train", "test"], start=2):
-        write_clip(Path("data", split, name).with_suffix(".mp4"), length, length)
-    extract_features(net, tables[0], "features/first", **SMALL)
+def test_tables_named_as_their_folders_stay_apart(net, lists, name, from_table):
+    folders = [Path("data", split) for split in ("train", "test")]
+    tables = [write(f"{lists}/{folder.name}.csv", f"path,label\n{name},a\n") for folder in folders]
+    for length, folder in enumerate(folders, start=2):
+        write_clip((folder / name).with_suffix(".mp4"), length, length)
+    inputs = tables if from_table else folders
+
+    extract_features(net, inputs[0], "features/train", **SMALL)
     with pytest.raises(FileNotFoundError, match="001"):
         mh.FeatureDataset("features", table=tables[1])
-    extract_features(net, tables[1], "features/second", **SMALL)
+    extract_features(net, inputs[1], "features/test", **SMALL)
     assert [lengths(mh.FeatureDataset("features", table=table)) for table in tables] == [[2], [3]]
+
+    shutil.rmtree(folders[0])
+    assert lengths(mh.FeatureDataset("features/train", table=tables[0])) == [2]
 
 
 @pytest.mark.parametrize("name", ["001.mp4", "train/001.mp4"])
 def test_validation_table_of_training_clips(net, name):
     write_clip("data/train/001.mp4", 2)
-    table = write("data/val.csv", f"path,label\n{name},a\n")
+    write_clip("data/val/002.mp4", 3)
+    extract_features(net, write("data/train.csv", f"path,label\n{name},a\n"), "features", **SMALL)
+    assert lengths(mh.FeatureDataset("features", table=write("data/val.csv", "path,label\n001.mp4,a\n"))) == [2]
+
+
+def test_splits_in_a_folder_that_is_named_as_one(net):
+    write_clip("dev/train/001.mp4", 2)
+    table = write("dev/train.csv", "path,label\n001.mp4,a\n")
     extract_features(net, table, "features", **SMALL)
     assert lengths(mh.FeatureDataset("features", table=table)) == [2]
 
