@@ -74,7 +74,8 @@ def embed_clip(
         In a table, the columns `time_start` and `time_end` select a part of each video, in seconds. A video that ends
         before `time_end` may already be trimmed to that part. It is read whole if it has the part's length, or if its
         name ends with the two times, as in `ID_000017_000027.mp4`. The commands `embed`, `features` and `motion` read
-        tables in the same way.
+        tables in the same way. In a part, their `--every` and `--sample-fps` select the same frames as in the whole
+        video, unless the part would then get fewer than two.
 
         A table with other columns of times is refused, such as `start_sec`, `from` with `to`, or `offset` with
         `duration`. If a table selects no parts, a warning names its unused numeric columns, in case they are times.
