@@ -80,7 +80,20 @@ class PairDecoderConfig(PartConfig):
             raise ValueError(f"the decoder's dim / heads must be a multiple of 4, got {self.dim} / {self.heads}")
 
 
-class MidwayConfig(SavedLocally, BackboneConfigMixin, PreTrainedConfig):
+class ComparedConfig(PreTrainedConfig):
+    """Base of configurations that have their own `__init__`, which are equal only if all of their values are.
+
+    transformers makes each subclass a dataclass, whose generated comparison would see none of those arguments.
+    """
+
+    __eq__ = PreTrainedConfig.__eq__
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        cls.__eq__ = cls.__eq__  # type: ignore[method-assign]  # a dataclass replaces a method that is only inherited
+        super().__init_subclass__(**kwargs)
+
+
+class MidwayConfig(SavedLocally, BackboneConfigMixin, ComparedConfig):
     """Architecture of a Midway Network. The defaults are the ViT-S of the paper.
 
     Args:
@@ -239,13 +252,6 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, PreTrainedConfig):
         super().__init__(**kwargs)  # which assigns the default labels
         if self.label_names == DEFAULT_LABELS and not two_labels:
             self.set_labels(self.head_labels if self.labels_of == "segmentation" else DEFAULT_LABELS)
-
-    # transformers makes each subclass a dataclass, whose own comparison would see none of the arguments above.
-    __eq__ = PreTrainedConfig.__eq__
-
-    def __init_subclass__(cls, **kwargs: Any) -> None:
-        cls.__eq__ = cls.__eq__  # type: ignore[method-assign]  # a dataclass replaces a method that is only inherited
-        super().__init_subclass__(**kwargs)
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Notice `config.num_labels = 2`, which leaves the same `id2label` as a configuration without labels has."""

@@ -7,11 +7,11 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
-from transformers import PreTrainedConfig, PreTrainedModel
+from transformers import PreTrainedModel
 
 from midway_hub.hub.weight_files import save_replacing
 from midway_hub.models.auto.global_state import quiet_loading, without_bars
-from midway_hub.models.config import MidwayConfig, normalise_layers
+from midway_hub.models.config import ComparedConfig, MidwayConfig, normalise_layers
 from midway_hub.models.encoders.libraries import check_timm_name, load_timm
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.layers.recording import make_recordable, recorded
@@ -26,7 +26,7 @@ from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 TIMM = "timm"
 
 
-class MotionSegmenterConfig(PreTrainedConfig):
+class MotionSegmenterConfig(ComparedConfig):
     """Architecture of a motion segmenter.
 
     Args:

@@ -3,6 +3,8 @@ import json
 import pytest
 
 from midway_hub import MidwayConfig
+from midway_hub.models.encoders.conv import ConvConfig
+from midway_hub.models.motion_segmenter import MotionSegmenterConfig
 
 
 def test_defaults_are_the_vit_s_of_the_paper():
@@ -23,6 +25,12 @@ def test_a_saved_config_comes_back_equal(tmp_path):
 @pytest.mark.parametrize("change", [{"depth": 10}, {"levels": (8,)}, {"pair_decoder": {"depth": 2}}])
 @pytest.mark.parametrize("kind", [MidwayConfig, type("Subclass", (MidwayConfig,), {})])
 def test_other_architectures_are_unequal(kind, change):
+    assert kind(**change) == kind(**change)
+    assert kind(**change) != kind()
+
+
+@pytest.mark.parametrize(("kind", "change"), [(ConvConfig, {"output_stride": 8}), (MotionSegmenterConfig, {"dim": 32})])
+def test_other_models_compare_their_values(kind, change):
     assert kind(**change) == kind(**change)
     assert kind(**change) != kind()
 

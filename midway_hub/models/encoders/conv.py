@@ -7,9 +7,10 @@ from typing import Any
 import timm
 import torch
 from torch import Tensor
-from transformers import PreTrainedConfig, PreTrainedModel
+from transformers import PreTrainedModel
 
 from midway_hub.hub.weight_files import save_replacing
+from midway_hub.models.config import ComparedConfig
 from midway_hub.models.encoders.libraries import check_timm_name
 from midway_hub.models.outputs import Features
 from midway_hub.models.processing import IMAGENET
@@ -19,7 +20,7 @@ from midway_hub.models.storage.wrappers import check_loadable, tensor_shapes
 OUTPUT_STRIDES = (8, 16, 32)
 
 
-class ConvConfig(PreTrainedConfig):
+class ConvConfig(ComparedConfig):
     """Architecture of a convolutional encoder.
 
     Args:
