@@ -2,6 +2,7 @@
 
 import logging
 from fractions import Fraction
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -92,7 +93,7 @@ def index_video(path: Path, stream: int | None = None) -> VideoIndex:
             end=end,
             packets=packets,
             only_idr=scan.only_idr,
-            announced=video.frames - int(scan.packets().discard.sum()) if video.frames else None,
+            announced=video.frames - int(scan.packets.discard.sum()) if video.frames else None,
             cut=cut,
             start_time=start_time,
             transfer=int(video.codec_context.color_trc),
@@ -124,6 +125,7 @@ class Scan:
         self.tail_error: str | None = None
         self._run(container, video, broken_at)
 
+    @cached_property
     def packets(self) -> Packets:
         pts, dts, size, key, discard, _ = (np.array(column) for column in zip(*self.rows, strict=True))
         return Packets(pts, dts, size, key, discard)
@@ -235,7 +237,7 @@ def _frame_times(
         The packets, if their times tell the frames apart. The stored presentation times of the frames, which increase
         if there are packets. The decode times at which the frames come out, if the video had to be decoded.
     """
-    packets = scan.packets()
+    packets = scan.packets
     made_up = _has_made_up_times(container, video)
     times, decoded = np.sort(packets.pts[~packets.discard]), np.unique(packets.pts)
     if not made_up and _in_display_order(packets, times):
