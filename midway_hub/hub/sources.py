@@ -4,6 +4,7 @@ import hashlib
 import json
 import os
 import re
+import shlex
 import shutil
 from collections.abc import Mapping
 from contextlib import suppress
@@ -213,7 +214,7 @@ def _folder_of_file(path: Path, root: Path) -> Path:
     if is_pickle(path.name):
         raise ValueError(
             f"{path} is a pickled checkpoint, which can run code when it is loaded. Convert it safely with "
-            f"`midway-hub convert {path} -o OUT`, then load OUT."
+            f"`midway-hub convert {shlex.quote(str(path))} -o OUT`, then load OUT."
         )
     if path.suffix != ".safetensors":
         raise ValueError(f"{path} is not a .safetensors file. Pass one, or the folder that save_pretrained() wrote.")

@@ -2,6 +2,7 @@
 
 import contextlib
 import re
+import shlex
 import tempfile
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -224,7 +225,8 @@ def check_directory(directory: Path, variant: str | None = None) -> None:
     advice = f"It contains: {', '.join(contents) or 'nothing'}. Pass the folder that save_pretrained() wrote."
     if "config.yaml" in contents and "run.json" in contents:
         advice = f"It is a training run, whose network is in {directory / 'export'}"
-        advice += "." if "export" in contents else f" once it has finished. See `midway-hub train export {directory}`."
+        command = f"midway-hub train export {shlex.quote(str(directory))}"
+        advice += "." if "export" in contents else f" once it has finished. See `{command}`."
     if ADAPTER_CONFIG in contents:
         advice = "It is a PEFT adapter. Load it with PeftModel, and save the result of merge_and_unload()."
     if CONFIG not in contents:
@@ -235,7 +237,7 @@ def check_directory(directory: Path, variant: str | None = None) -> None:
     if not files:
         for name in contents:
             if is_pickle(name):
-                advice = f"Convert {name} first: `midway-hub convert {directory / name} -o OUT`."
+                advice = f"Convert {name} first: `midway-hub convert {shlex.quote(str(directory / name))} -o OUT`."
             elif name.endswith(".safetensors"):
                 advice = f"To load {name}, pass that file: {directory / name}."
         wanted = " nor ".join(weight_names(variant)) + (f" (variant={variant!r})" if variant else "")

@@ -2,6 +2,7 @@
 
 import logging
 import os
+import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -73,6 +74,6 @@ def _refuse_episodes(sources: Sequence[Source]) -> None:
         if str(read_note(root / INFO).get("codebase_version")).startswith("v3."):
             raise ValueError(
                 f"{source} joins several episodes of a LeRobot dataset, so pairs and windows of frames would cross "
-                f"from one into the next; run `midway-hub features {root} --format lerobot`, or pass a table with the "
-                "time_start and time_end of each episode"
+                f"from one into the next; run `midway-hub features {shlex.quote(str(root))} --format lerobot`, "
+                "or pass a table with the time_start and time_end of each episode"
             )

@@ -1,5 +1,6 @@
 """An index of windows of videos, stored in one memory-mapped table."""
 
+import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -82,7 +83,7 @@ class MomentIndex:
         if not path.exists():
             problem = "no finished index" if (Path(folder) / RECORD).exists() else "no index"
             raise FileNotFoundError(
-                f"there is {problem} in {folder}; build it with `midway-hub index VIDEOS -o {folder}`"
+                f"there is {problem} in {folder}; build it with `midway-hub index VIDEOS -o {shlex.quote(str(folder))}`"
             )
         try:
             metadata = {name: load_json(text) for name, text in read_metadata(path).items()}
