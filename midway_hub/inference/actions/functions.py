@@ -109,9 +109,8 @@ def embed_clip(
         for _, clip, row in embedded:
             origins.append(clip.origin(clip.numbers[0]))
             rows.append(row)
-    result = ArrayResult.of(rows[0] if clips.is_single and not window else np.stack(rows), origins, name)
-    result._inputs = named_paths(source)
-    return result
+    vectors = rows[0] if clips.is_single and not window else np.stack(rows)
+    return ArrayResult.of(vectors, origins, name, inputs=named_paths(source))
 
 
 def classify(

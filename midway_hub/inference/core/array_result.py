@@ -86,17 +86,23 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
     origins: Sequence[FrameOrigin] = ()
     model = ""
     _layout: LatentLayout | None = None
-    _inputs: Sequence[Path] = ()  # what the function was given, such as a table of clips; selections lack it
+    _inputs: Sequence[Path] = ()  # what the function was given, such as a table of clips
 
     @classmethod
     def of(
-        cls, array: np.ndarray, origins: Sequence[FrameOrigin], model: str, layout: LatentLayout | None = None
+        cls,
+        array: np.ndarray,
+        origins: Sequence[FrameOrigin],
+        model: str,
+        layout: LatentLayout | None = None,
+        inputs: Sequence[Path] = (),
     ) -> Self:
         """Attach origins and a model's name to an array, without copying it."""
         result = array.view(cls)
         result.origins = origins
         result.model = model
         result._layout = layout
+        result._inputs = inputs
         return result
 
     def plot(self, frame: int = 0, *, image: Any = None) -> Image.Image:
@@ -221,16 +227,16 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
         layout = self._layout if selected.shape[-2:] == self.shape[-2:] else None
         if layout and layout.ends:
             layout = replace(layout, ends=tuple(layout.ends[position] for position in positions))
-        return self.of(selected, [self.origins[position] for position in positions], self.model, layout)
+        return self.of(selected, [self.origins[position] for position in positions], self.model, layout, self._inputs)
 
     def copy(self, order: Any = "C") -> Self:
-        return self.of(np.asarray(self).copy(order), self.origins, self.model, self._layout)
+        return self.of(np.asarray(self).copy(order), self.origins, self.model, self._layout, self._inputs)
 
     def astype(self, *args: Any, **kwargs: Any) -> Any:
         converted = super().astype(*args, **kwargs)
         if not isinstance(converted, ArrayResult):  # with subok=False
             return converted
-        return self.of(converted, self.origins, self.model, self._layout)
+        return self.of(converted, self.origins, self.model, self._layout, self._inputs)
 
     def __array_finalize__(self, parent: Any) -> None:
         """Keep the grid of latents in what NumPy derives from them, as by `reshape`. Its rows may be any others."""

@@ -18,7 +18,8 @@ from midway_hub._utils.warnings import warn_user
 from midway_hub.batching import Batcher
 from midway_hub.batching.workers import map_on_host, with_workers
 from midway_hub.hub.weight_files import is_segmenter, segmenter_folder
-from midway_hub.inference.core.collecting import collect_results, reported, reporter, streams
+from midway_hub.inference.core.collecting import collect_results, reported, reporter, streams, with_model_name
+from midway_hub.inference.core.file_guards import named_paths
 from midway_hub.inference.core.model_cache import warn_caller
 from midway_hub.inference.core.models import Device, Dtype, Estimator, Model, get_estimator, is_network, model_for
 from midway_hub.inference.core.sizes import Size, check_size, short_side
@@ -136,7 +137,8 @@ def segment_motion(
             fitted: MotionSegmentation = SectionSegmentation(net, estimator, picture, options, report)
         else:
             fitted = SegmenterClip(net, estimator, clip, options, report)
-    results = reported(fitted.predict(name), clip, "segment_motion", progress)
+    moving = reported(fitted.predict(), clip, "segment_motion", progress)
+    results = with_model_name(moving, name, _other_inputs=named_paths(source))
     return results if stream else collect_results(results, clip)
 
 

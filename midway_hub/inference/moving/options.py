@@ -45,14 +45,14 @@ class MotionSegmentation(ABC):
     def explained(self, number: int) -> Mapping[str, float] | None:
         """Return the `shares_explained_by` the masks of a frame that was yielded; None if its flow is unknown."""
 
-    def predict(self, model: str = "") -> Iterator[SegmentationResult]:
-        """Yield the moving pixels of every frame; `model` is the name that the results get."""
+    def predict(self) -> Iterator[SegmentationResult]:
+        """Yield the moving pixels of every frame."""
         classes = replace(MOVING)  # with `names` of its own
         for frame, probability in self.probabilities():
             labels = (probability > 0.5).astype(np.uint8)
             yield SegmentationResult(
                 labels=labels,
-                model=model,
+                model="",
                 _head=classes,
                 _uncertainty=object_uncertainty(quantised(probability)),
                 _explained=self.explained(frame.origin.frame),

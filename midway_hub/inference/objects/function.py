@@ -280,7 +280,8 @@ def propagate(
     with reporter(progress) as report:
         objects = _predict(net, clip, options, report)
     masks = mask if isinstance(mask, list | tuple) else [mask]
-    inputs = named_paths(source, [split_mask_path(each)[0] for each in masks if isinstance(each, str | Path)])
+    files = [split_mask_path(each)[0] for each in masks if isinstance(each, str | Path)]
+    inputs = named_paths(source, files, [each.mask.source for each in options.all_prompts if each.mask is not None])
     results = with_model_name(reported(objects, clip, "propagate", progress), name, _other_inputs=inputs)
     return results if stream else collect_results(results, clip)
 

@@ -18,6 +18,9 @@ CALLS = {
     "images.txt": lambda **common: mh.segment("images.txt", keyframes=1, **common)[0],
     "scenes/labels/0.png": lambda **common: mh.segment("a.png", examples="scenes", **common),
     "mask.png": lambda **common: mh.propagate("frames", "mask.png", protocol="dino", keyframes=1, **common),
+    "./images.txt": lambda **common: mh.segment_motion("images.txt", progress=False),
+    "./mask.png": lambda **common: mh.propagate("frames", prompts=[mh.Prompt(mask="mask.png")], **common),
+    "././clips.csv": lambda **common: mh.embed("clips.csv", **common)[:2].copy().astype("float16"),
     "points.csv": lambda **common: mh.track("frames", "points.csv", method="similarity", **common),
 }
 
