@@ -2,7 +2,7 @@
 
 `flow`, `segment`, `track`, `propagate`, `segment_motion`, `embed`, `features`, `motion` and `perturb` each do one task
 in one call, on files, images or arrays. `ObjectTracker` and `PointTracker` take frames one by one.
-`FeatureDataset` reads stored features and latents for training.
+`FeatureDataset` reads stored features and latents for training, and `FeatureExtractor` computes those of a new video.
 
 Names are loaded on first use: `import midway_hub` imports neither torch nor transformers nor timm. It registers
 `model_type: "midway"` with transformers' Auto classes.
@@ -18,6 +18,7 @@ from midway_hub.models.auto import auto_classes as _auto_classes
 if TYPE_CHECKING:
     from midway_hub.checkpoints.encoders import load_encoder
     from midway_hub.checkpoints.optimizer_states import migrate_optimizer_state
+    from midway_hub.dataset.extractor import FeatureExtractor
     from midway_hub.dataset.feature_dataset import FeatureDataset
     from midway_hub.inference.actions.functions import classify, embed_clip
     from midway_hub.inference.actions.result import ClassificationResult
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
 _NAMES = {
     "checkpoints.encoders": "load_encoder",
     "checkpoints.optimizer_states": "migrate_optimizer_state",
+    "dataset.extractor": "FeatureExtractor",
     "dataset.feature_dataset": "FeatureDataset",
     "inference.actions.functions": "classify embed_clip",
     "inference.actions.result": "ClassificationResult",
@@ -97,6 +99,7 @@ __all__ = [
     "ClipOutput",
     "CorrespondenceResult",
     "FeatureDataset",
+    "FeatureExtractor",
     "FeatureResult",
     "Features",
     "FlowOutput",

@@ -130,8 +130,8 @@ def _has_several_videos(inputs: list[str], *, among_images: bool) -> bool:
     With `among_images`, so is a folder that contains videos beside its images, which may be their thumbnails.
     """
     from midway_hub._utils.files.listing import files_below
-    from midway_hub.media.clip_lists import is_clip_list, read_clip_list
     from midway_hub.media.finding import files_in, kind_of
+    from midway_hub.media.lists.reading import is_clip_list, read_clip_list
 
     def is_video(path: Path) -> bool:  # among images, a GIF counts as a still image
         return kind_of(path) == "video" and path.suffix.lower() != ".gif"
@@ -140,7 +140,7 @@ def _has_several_videos(inputs: list[str], *, among_images: bool) -> bool:
     if len(paths) == 1 and paths[0].is_dir():
         return not files_in(paths[0]) or (among_images and any(map(is_video, files_below(paths[0]))))
     if len(paths) == 1 and is_clip_list(paths[0]) and paths[0].is_file():
-        paths = [paths[0].parent / clip.path for clip in read_clip_list(paths[0], give_up=True)[0]]
+        paths = [paths[0].parent / clip.path for clip in read_clip_list(paths[0], give_up=True).clips]
 
     return len(paths) > 1 and any(path.is_dir() or is_clip_list(path) or is_video(path) for path in paths)
 

@@ -33,7 +33,7 @@ class ItemArrays:
     @classmethod
     def of(cls, files: Sequence[ExtractedFile], keys: Sequence[str] | None) -> Self:
         """Find the arrays of some keys, or those that all files have; a ValueError says which file does not fit."""
-        is_of_frames = files[0].settings["kind"] == "features"
+        is_of_frames = files[0].is_of_frames
         keys = tuple(
             key for key in dict.fromkeys(_common_keys(files) if keys is None else keys) if key not in OTHER_KEYS
         )
@@ -51,6 +51,10 @@ class ItemArrays:
     @property
     def has_pairs(self) -> bool:
         return any(map(_has_pairs, self.names.values()))
+
+    def is_computed(self, key: str) -> bool:
+        """Return whether the command computes the array of a key, unlike one that a user has added to the files."""
+        return key in ("cls", "frame_indices", "timestamps") or _has_patches(key) or _has_pairs(self.names[key])
 
     def rows(self, start: int, stop: int) -> dict[str, slice]:
         """Return the rows of each stored array that belong to a window."""
@@ -113,7 +117,7 @@ def _check_array(files: Sequence[ExtractedFile], key: str, name: str) -> None:
                 f"the rows of {key!r} have the shape {file.layout[name].shape[1:]} in {file.path}, but "
                 f"{first.layout[name].shape[1:]} in {first.path}; extract both with one --output-format"
             )
-        if _has_pairs(name) and file.settings["kind"] == "features" and "gap" in file.settings:
+        if _has_pairs(name) and file.is_of_frames and "gap" in file.settings:
             raise ValueError(
                 f"{file.path} was extracted with --gap {file.settings['gap']}, so its pairs do not run from one stored "
                 f"frame to the next; extract it without --gap, or leave {key!r} out of keys"

@@ -18,20 +18,22 @@ def collate(items: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     become float32, because trainers move whole batches to the device, and Apple's GPUs have no float64.
 
     Args:
-        items: Items of a `FeatureDataset`, or results of its `extract`.
+        items: Items of a `FeatureDataset`, or results of its `extract` or of a `FeatureExtractor`.
 
     Returns:
         The items' keys with a leading batch axis, and `mask` (B, T), which is True for real rows. In a folder of
         `features`, the mask of the latents is `mask[:, 1:]`.
 
     Raises:
-        ValueError: The items have no `timestamps`.
+        ValueError: The items have no `timestamps`, or a `mask` of their own.
     """
     if "timestamps" not in items[0]:
         raise ValueError(
             f"collate needs the items' 'timestamps', got only {[*items[0]]}; with transformers' Trainer, set "
             "remove_unused_columns=False"
         )
+    if "mask" in items[0]:
+        raise ValueError("collate adds the key 'mask', which the items have already; give your own another name")
     batch = {key: _stack([item[key] for item in items], -1 if key in FRAME_NUMBERS else 0) for key in items[0]}
     batch |= {key: batch[key].float() for key in SECONDS if key in batch}
     lengths = torch.tensor([len(item["timestamps"]) for item in items], device="cpu")

@@ -47,7 +47,8 @@ class ArrayJob(FileJob):
 
     @contextmanager
     def _open(self, task: FileTask) -> Iterator[Frames]:
-        frames = Frames(task.source, self._settings, self._extractor.open(task.source, self._settings.reading))
+        clip = self._extractor.open(task.source, self._settings.reading)
+        frames = Frames(clip, self._settings, is_video=task.source.kind == "video")
         with frames.clip:
             self._extractor.count(frames)  # so that nothing is computed for a source that is too short
             yield frames
@@ -89,7 +90,7 @@ class ArrayJob(FileJob):
             source_name=[*map(own_name, task.source.paths)],
             reader=frames.clip.reader,
             frame_size=size,
-            input_size=size and self._settings.processor._geometry([size], "images").model_size,
+            input_size=size and self._settings.processor.model_size(size),
             start_time=frames.clip.start_time,
             note=frames.clip.note,
             package_version=__version__,

@@ -21,7 +21,7 @@ from midway_hub.inference.features.folders import WHOLE_VIDEO
 from midway_hub.inference.features.stages import FeatureOptions, feature_processor
 from midway_hub.jobs.arrays import ArrayJob
 from midway_hub.jobs.extractors import Extractor, Settings
-from midway_hub.jobs.features import FeatureExtractor
+from midway_hub.jobs.features import EncoderExtractor
 from midway_hub.jobs.file_job import model_of_folder, output_of
 from midway_hub.jobs.job import JobResult, RunOptions
 from midway_hub.jobs.merging import PARTS_SUFFIX, STATE, merge_outputs
@@ -93,7 +93,7 @@ def extract_embeddings(
     )
 
 
-class _FrameExtractor(FeatureExtractor):
+class _FrameExtractor(EncoderExtractor):
     """The `Extractor` of embeddings, whose times are those of `midway_hub.embed` also for frames without a rate."""
 
     def open(self, source: Source, reading: Reading) -> Clip:

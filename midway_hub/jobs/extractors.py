@@ -62,11 +62,16 @@ class Settings:
 
     @property
     def stored_dtype(self) -> type[np.floating]:
-        return np.float32 if self.request["dtype"] in ("float32", "int8") else np.float16
+        return stored_dtype(self.request["dtype"])
 
     def batcher(self) -> Batcher:
         """Return a batcher that decodes ahead."""
         return Batcher(self.net.device, self.batch, read_ahead=True)
+
+
+def stored_dtype(precision: str) -> type[np.floating]:
+    """Return the type in which the results of a network of some precision are stored."""
+    return np.float32 if precision in ("float32", "int8") else np.float16
 
 
 class Frames:
@@ -79,13 +84,13 @@ class Frames:
         frame_size: (height, width) in pixels of the first frame, once it was read.
     """
 
-    def __init__(self, source: Source, settings: Settings, clip: Clip | None = None) -> None:
+    def __init__(self, clip: Clip, settings: Settings, *, is_video: bool) -> None:
         self.frame_size: tuple[int, int] | None = None
-        self.clip = open_source(source, settings.reading) if clip is None else clip
-        if source.kind == "video" and settings.apart is not None:
+        self.clip = clip
+        if is_video and settings.apart is not None:
             self.clip = self.clip.part(slice(None, None, max(1, round(settings.apart * self.clip.fps))))
         self.numbers = np.array(self.clip.numbers, dtype=np.int64)
-        unknown = np.nan if source.kind == "video" else 0.0
+        unknown = np.nan if is_video else 0.0
         self.timestamps = self.clip.timestamps if self.clip.has_times else np.full(len(self), unknown)
 
     def __len__(self) -> int:

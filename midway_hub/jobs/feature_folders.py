@@ -1,5 +1,6 @@
 """The job of `features` and `motion`, which keeps its folder fit to be read as one dataset."""
 
+import json
 import logging
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -12,7 +13,7 @@ import numpy as np
 
 from midway_hub._utils.files.json import load_json
 from midway_hub.inference.core.array_files import read_metadata
-from midway_hub.inference.features.folders import KINDS, array_files, differing_settings, part_of
+from midway_hub.inference.features.folders import DURATION, KINDS, array_files, differing_settings, part_of
 from midway_hub.jobs.arrays import ArrayJob
 from midway_hub.jobs.extractors import Frames
 from midway_hub.jobs.file_job import FileTask, stored_request
@@ -23,9 +24,10 @@ from midway_hub.media.checksums import INPUT_CHECKSUM
 from midway_hub.media.clip import Clip
 from midway_hub.media.finding import IMAGE_SUFFIXES, files_in
 from midway_hub.media.inputs import lacks_times
-from midway_hub.media.listed_paths import LISTED_PATH
+from midway_hub.media.lists.locations import LOCATION, Location, stored_locations
 from midway_hub.media.sources import Source, own_name
 from midway_hub.media.time_steps import RATE_TOLERANCE, ROUNDING
+from midway_hub.migrations.result_folders import path_without_root
 from midway_hub.models.fingerprints import short_fingerprint
 from midway_hub.models.provenance import DYNAMICS_FINGERPRINT, ENCODER_FINGERPRINT
 
@@ -63,6 +65,21 @@ class FeatureJob(ArrayJob):
             )
         return tasks
 
+    def _refuse_conflicts(self, tasks: Sequence[FileTask]) -> None:
+        for task in tasks:
+            if task.conflict and _is_of_another_video(task):
+                raise OutputExistsError(
+                    f"{task.output} has the features of another video with the name of {task.source}, which was in "
+                    "another folder; give these inputs an output folder of their own, or pass the folder that "
+                    "contains both videos"
+                )
+        super()._refuse_conflicts(tasks)
+
+    def _describes(self, metadata: Mapping[str, str], source: Source) -> bool:
+        """Return whether the rows that name a source would get its output; not so if it has moved in its list."""
+        locations = _locations(metadata, source)
+        return all(any(location.fits(row) for location in locations) for row in source.references)
+
     def _check_folder(self, new: Sequence[Source]) -> None:
         """Compare the other outputs with those that are about to be written for some sources, and count them."""
         planned = as_metadata(self.request)
@@ -96,9 +113,7 @@ class FeatureJob(ArrayJob):
         for path in array_files(self.folder):
             if path in own or any(each.suffix == PARTS_SUFFIX for each in path.relative_to(self.folder).parents):
                 continue  # the parts of a table of embeddings are no dataset
-            metadata: Mapping[str, str] = {}
-            with suppress(OSError, ValueError, TypeError):  # it is damaged, or another program's
-                metadata = dict(read_metadata(path))
+            metadata = _metadata_of(path)
             if metadata.get("kind") in KINDS and "source_name" in metadata:
                 yield path, metadata
 
@@ -139,9 +154,43 @@ class FeatureJob(ArrayJob):
 
     def metadata(self, task: FileTask, **more: Any) -> dict[str, str]:
         more |= {CONTENT_CHECKSUM: task.inputs.content_checksum or "", "seconds": task.source.seconds}
-        if task.source.listed_path:
-            more[LISTED_PATH] = task.source.listed_path
+        more[LOCATION] = _new_location(task).to_json()
         return super().metadata(task, **self._fingerprints, **more)
+
+    def _metadata(self, task: FileTask, frames: Frames) -> dict[str, str]:
+        duration = frames.clip.duration if frames.clip.has_times else None
+        return super()._metadata(task, frames) | {DURATION: json.dumps(duration)}
+
+
+def _metadata_of(path: Path) -> Mapping[str, str]:
+    """Return the metadata of a file; none if it is missing, damaged, or another program's."""
+    with suppress(OSError, ValueError, TypeError):
+        return dict(read_metadata(path))
+    return {}
+
+
+def _locations(metadata: Mapping[str, str], source: Source) -> Sequence[Location]:
+    return stored_locations(metadata.get(LOCATION, ""), path_without_root(metadata, source.file_name))
+
+
+def _new_location(task: FileTask) -> Location:
+    """Return the location of a task's video. The lists that an earlier output of that video records stay recorded."""
+    source = task.source
+    rows = [row.digest for row in source.references]
+    earlier = _metadata_of(task.output)
+    if LOCATION in earlier and earlier.get(CONTENT_CHECKSUM) == task.inputs.content_checksum:
+        rows += Location.from_json(earlier[LOCATION]).rows
+    path = source.paths[0].with_name(source.name) if source.kind == "pair" else source.paths[0]
+    return Location.of_video(path, source.depth, rows)
+
+
+def _is_of_another_video(task: FileTask) -> bool:
+    """Return whether a task's existing output records another folder and other contents than its video has."""
+    metadata = _metadata_of(task.output)
+    if metadata.get(CONTENT_CHECKSUM) in (None, task.inputs.content_checksum):
+        return False
+    folders = _new_location(task).folders
+    return not any(location.ends_like(folders) for location in _locations(metadata, task.source))
 
 
 def _is_new(task: FileTask) -> bool:

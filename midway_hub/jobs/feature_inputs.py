@@ -10,9 +10,9 @@ from midway_hub._utils.messages import some_of
 from midway_hub.hub.cache import read_note
 from midway_hub.jobs.lerobot import INFO
 from midway_hub.media.clip import Reading
-from midway_hub.media.clip_lists import is_clip_list
 from midway_hub.media.download_cache import is_download
 from midway_hub.media.inputs import warn_of_unused_options
+from midway_hub.media.lists.reading import is_clip_list
 from midway_hub.media.sources import FILES, MOTION, Accepted, Inputs, Source, Sources, as_paths, find_clips
 from midway_hub.media.splits import splits_of_folders
 

@@ -128,7 +128,7 @@ def extract_features(
     reading = Reading(every, start, end, reader, stretch, sample_fps=sample_fps, frame_rate=frame_rate)
     settings = Settings(net, reading, batch, processor or feature_processor(net, None), format)
     options = FeatureOptions(tuple(name for name in KEEPABLE if name in keep), wanted, network, output_format)
-    job = MotionExtractor(settings, gap, options) if motion else FeatureExtractor(settings, options)
+    job = MotionExtractor(settings, gap, options) if motion else EncoderExtractor(settings, options)
     sources = find_inputs(inputs, reading, motion=motion)
     return FeatureJob(job, settings, sources, output, overwrite=overwrite).run(**running)
 
@@ -195,7 +195,7 @@ def extract_motion(
 
 
 @dataclass(frozen=True)
-class FeatureExtractor(Extractor):
+class EncoderExtractor(Extractor):
     """The `Extractor` of features."""
 
     settings: Settings
@@ -240,7 +240,7 @@ class MotionExtractor(Extractor):
         gap = {} if self.gap == self.settings.reading.every else {"gap": self.gap}
         if self.features is None:
             return {"kind": "motion", **gap}
-        return {**FeatureExtractor(self.settings, self.features).request, "motion": True, **gap}
+        return {**EncoderExtractor(self.settings, self.features).request, "motion": True, **gap}
 
     @property
     def smaller_with(self) -> Sequence[str]:

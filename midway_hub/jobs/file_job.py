@@ -35,8 +35,8 @@ from midway_hub.media.finding import is_frame_sequence
 from midway_hub.media.identity import DECODING_REVISION, InputFiles
 from midway_hub.media.image_clips import ImageClip
 from midway_hub.media.inputs import open_source, with_shared_scales
-from midway_hub.media.listed_paths import LISTED_PATH, may_be_same_clip
 from midway_hub.media.outputs import output_suffix
+from midway_hub.media.parts import is_trimmed
 from midway_hub.media.sources import Source, Sources, StrPath
 from midway_hub.migrations.result_folders import is_input_of_arrays, upgrade_array_request
 from midway_hub.migrations.revisions import revision_of_arrays, was_misread
@@ -125,8 +125,9 @@ class FileJob(Job[FileTask]):
         inputs = InputFiles(self.inputs_of(source))
         if self._file:  # a file that the user names is replaced, as by every other command
             return FileTask(source, output, None, inputs)
-        decoding = f"{DECODING_REVISION}{source.scale or ''}{source.seconds or ''}{source.listed_path}"
-        receipt = Receipt(self.receipts, f"{source.name}.{self._settings.format}", inputs, decoding)
+        facts = (source.scale, source.seconds, source.may_be_trimmed, *(row.digest for row in source.references))
+        selection = "".join(str(fact) for fact in (DECODING_REVISION, *facts) if fact)
+        receipt = Receipt(self.receipts, f"{source.name}.{self._settings.format}", inputs, selection)
         task = FileTask(source, output, receipt, inputs)
         if receipt.is_finished() and (not self.overwrite or read_checksum(output)):
             return task
@@ -154,11 +155,10 @@ class FileJob(Job[FileTask]):
         if condition == "intact" and self._lacks_times(source, output):
             return replace(task, conflict="it has no times, since it was made without --frame-rate")
         if condition == "intact" and not self._has_start(source, output):
-            return replace(task, conflict="it has frames from before the start of its part")
+            return replace(task, conflict="it does not begin at the start of its part")
 
-        # A table finds an output by the path that it records, so a clip that has moved in its list is computed again.
-        has_path = may_be_same_clip(metadata.get(LISTED_PATH, ""), source.listed_path)
-        can_stay = bool(is_same_input) and has_path and (condition == "intact" or not self.overwrite)
+        is_current = bool(is_same_input) and self._describes(metadata, source)
+        can_stay = is_current and (condition == "intact" or not self.overwrite)
         if can_stay and condition in ("intact", "unverified"):
             receipt.accept(output)
         return replace(task, is_edited=can_stay and condition == "edited")
@@ -166,9 +166,16 @@ class FileJob(Job[FileTask]):
     def plan(self, share: slice) -> list[FileTask]:
         tasks = [self._task(source) for source in self.sources[share]]
         if not self.overwrite:
-            refuse_conflicts({task.output: task.conflict for task in tasks})
+            self._refuse_conflicts(tasks)
         remove_leftovers(self.folder, warn=len(tasks) == len(self.sources))
         return tasks
+
+    def _refuse_conflicts(self, tasks: Sequence[FileTask]) -> None:
+        refuse_conflicts({task.output: task.conflict for task in tasks})
+
+    def _describes(self, metadata: Mapping[str, str], source: Source) -> bool:
+        """Return whether a finished output's metadata still describes its source. If not, it is computed again."""
+        return True
 
     def _mismatch(self, source: Source, stored: Mapping[str, Any]) -> str:
         """Say how the request of an output differs from the job's. A frame rate concerns only frames without times."""
@@ -191,14 +198,15 @@ class FileJob(Job[FileTask]):
         return (stored or own) == (source.scale or own)
 
     def _has_start(self, source: Source, output: Path) -> bool:
-        """Return whether an output begins with its part. One that begins earlier must be of a trimmed video."""
+        """Return whether an output begins with its part, or with its video if that is trimmed to the part."""
         if source.seconds is None:
             return True
         first = read_arrays(output, "timestamps".__eq__)["timestamps"].min()
-        if first + EPSILON >= source.seconds[0]:
+        could_be_cut_twice = source.may_be_trimmed and is_trimmed("", first, source.seconds, is_likely=True)
+        if first + EPSILON >= source.seconds[0] and not could_be_cut_twice:
             return True
         with suppress(ValueError), open_source(source, self._settings.reading) as clip:
-            return clip.time(clip.numbers[0]) <= first + EPSILON
+            return abs(clip.time(clip.numbers[0]) - first) <= EPSILON
         return False
 
     def outputs(self, task: FileTask) -> Outputs:

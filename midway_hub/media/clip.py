@@ -240,6 +240,11 @@ class Clip(ABC):
         return len(self.numbers)
 
     @property
+    def duration(self) -> float:
+        """Seconds from frame 0 to the end of a video, whichever frames are selected; else to that of the last frame."""
+        return self.time(self.numbers[-1] + 1)
+
+    @property
     def sample_fps(self) -> float | None:
         """The rate at which the frames were selected, if any."""
         return self._reading.sample_fps
@@ -431,6 +436,10 @@ class VideoClip(Clip):
     def length(self) -> int:
         """The number of frames of the whole video, whichever are selected."""
         return len(self._timestamps) - 1
+
+    @property
+    def duration(self) -> float:
+        return self.time(self.length)
 
     def time(self, number: int) -> float:
         return float(self._timestamps[min(number, len(self._timestamps) - 1)])

@@ -4,7 +4,6 @@ import glob
 import io
 import logging
 import os
-import re
 import tempfile
 import weakref
 from bisect import bisect_left
@@ -29,6 +28,7 @@ from midway_hub.media.clip import ALL_FRAMES, SAMPLE_FPS, Clip, Reading, VideoCl
 from midway_hub.media.finding import files_in, is_frame_sequence, kind_of
 from midway_hub.media.image_clips import ImageClip, ImageStream, SingleImage, file_content, local_path, snapshot
 from midway_hub.media.natural_order import natural_path_key
+from midway_hub.media.parts import frame_bounds, is_trimmed
 from midway_hub.media.sampling import sampled
 from midway_hub.media.series import one_series
 from midway_hub.media.sources import FILES, Source, find_clips
@@ -53,9 +53,6 @@ PART = "a table with start and end times"  # as messages name it
 SIDECAR_SUFFIXES = (".aae", ".csv", ".json", ".txt", ".xml", ".xmp")  # metadata, of which every image may have a file
 LISTED_SIDECARS = 5
 JPEG_SUFFIXES = (".jpg", ".jpeg")  # never deep, so they need not be opened to tell
-TIME_ROUNDING = 1e-6  # seconds by which a frame may precede a time, and still count as shown at it
-TIME_TOLERANCE = 0.5  # seconds by which a trimmed video may differ from its annotation, at most
-LENGTH_TOLERANCE = 0.1  # the same as a share of its length
 
 logger = logging.getLogger("midway_hub")
 
@@ -137,7 +134,7 @@ def open_source(source: Source, reading: Reading) -> Clip:
     """Open what `find_clips` found. Frames are selected only in a video."""
     if source.kind != "video":
         return ImageClip(dict(enumerate(source.paths)), Reading(stretch=reading.stretch), scale=source.scale)
-    return cut_segment(VideoClip.open(source.paths[0], reading), source.seconds)
+    return cut_segment(VideoClip.open(source.paths[0], reading), source.seconds, may_be_trimmed=source.may_be_trimmed)
 
 
 def lacks_times(source: Source, reading: Reading) -> bool:
@@ -183,8 +180,8 @@ def with_shared_scales(sources: Sequence[Source], reading: Reading) -> tuple[Sou
     return tuple(replace(source, scale=scales.get(source.paths[0])) for source in sources)
 
 
-def cut_segment(clip: Clip, seconds: tuple[float, float] | None) -> Clip:
-    """Return the frames between two times, or all of them if the video is trimmed to these times already.
+def cut_segment(clip: Clip, seconds: tuple[float, float] | None, *, may_be_trimmed: bool = False) -> Clip:
+    """Return the frames between two times, or all of them if the video `is_trimmed` to these times already.
 
     If fewer than two of a video's selected frames lie between the times, the selection begins anew at the first time.
 
@@ -196,28 +193,20 @@ def cut_segment(clip: Clip, seconds: tuple[float, float] | None) -> Clip:
     if not clip.has_times:
         clip.close()
     clip.need_times(PART)
-    start, end = seconds
-    duration = clip.time(clip.length if isinstance(clip, VideoClip) else clip.numbers[-1] + 1)
-    if _is_trimmed(clip, duration, start, end):
+    name = clip.files[0].name if clip.files else ""
+    if is_trimmed(name, clip.duration, seconds, is_likely=may_be_trimmed):
         return clip
 
-    bounds = [each - TIME_ROUNDING for each in seconds]
+    bounds = frame_bounds(seconds)
     part = clip.part(slice(*(bisect_left(clip.numbers, bound, key=clip.time) for bound in bounds)))
     if len(part.numbers) < PAIR and isinstance(clip, VideoClip):
         part = clip.select_within(*(bisect_left(range(clip.length), bound, key=clip.time) for bound in bounds))
     if not part.numbers:
         clip.close()
-        raise ValueError(f"{clip.files[0]} lasts {duration:.3g} seconds, and has no frame from {start:g} to {end:g}")
+        raise ValueError(
+            f"{clip.files[0]} lasts {clip.duration:.3g} seconds, and has no frame from {seconds[0]:g} to {seconds[1]:g}"
+        )
     return part
-
-
-def _is_trimmed(clip: Clip, duration: float, start: float, end: float) -> bool:
-    """Return whether a clip ends before an interval does, and has its length or a name such as `ID_000017_000027`."""
-    length = end - start
-    if duration + TIME_TOLERANCE >= end or duration > length + TIME_TOLERANCE:
-        return False
-    is_named = any(re.search(rf"[_-]0*{int(start)}[_-]0*{int(end)}$", file.stem) for file in clip.files[:1])
-    return is_named or abs(duration - length) <= min(TIME_TOLERANCE, LENGTH_TOLERANCE * length)
 
 
 def _check_time_axis(frames: np.ndarray | Tensor) -> None:

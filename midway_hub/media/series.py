@@ -15,7 +15,9 @@ DATE = re.compile(r"(?<!\d)(?:19|20)\d\d[-_.]?(?:0[1-9]|1[0-2])[-_.]?(?:0[1-9]|[
 _YEAR_LAST = re.compile(r"(?<!\d)\d\d?([-_.])\d\d?\1(?:19|20)\d\d(?!\d)")
 _DIGITS = str.maketrans("123456789", "0" * 9)
 LEAST_FRAMES = 3  # fewer files of one naming pattern are stray files, not a video
-DERIVED_IMAGES = re.compile(r"(?<![a-z])(flow|mask|depth|preview|thumb)|^[xyuv]_", re.IGNORECASE)
+DERIVED_IMAGES = re.compile(
+    r"(?<![a-z])((flow[xyuv]?|mask|label|depth|depthmap|preview|thumbnail)s?|thumb)(?![a-z])|^[xyuv]_", re.IGNORECASE
+)
 EPOCH_DIGITS = 9
 """Digits from which a number followed by others after `_` or `-` is taken for seconds and their fraction."""
 

@@ -14,10 +14,11 @@ from midway_hub._utils.files.listing import files_below
 from midway_hub._utils.messages import some_of
 from midway_hub._utils.urls import redact_urls
 from midway_hub.media import finding
-from midway_hub.media.clip_lists import is_clip_list, read_clip_list
+from midway_hub.media.lists.locations import Reference
+from midway_hub.media.lists.paths import read_list
+from midway_hub.media.lists.reading import is_clip_list, read_clip_list
 from midway_hub.media.natural_order import NUMBER, natural_path_key
 from midway_hub.media.own_outputs import FLOW_RECORD, SHOWN_FOLDERS, own_outputs
-from midway_hub.media.path_lists import read_list
 from midway_hub.media.series import select_frames
 from midway_hub.media.splits import splits_of_folders, without_held_out
 
@@ -58,7 +59,9 @@ class Source:
         seconds: Start and end of the part of a video that is meant, with which `name` then ends; default: all of it.
         split: What the table that lists it says in its column of splits.
         scale: For a deep image that is a frame of a clip, the clip's range of values; see `with_shared_scales`.
-        listed_path: The `listed_path` of its line, if a list names it.
+        may_be_trimmed: Whether a table of YouTube ids names it, whose videos are often cut to their `seconds` already.
+        depth: How many folders lie between it and the input folder, or the one in which a list's clips were found.
+        references: The rows of lists that name it.
     """
 
     paths: tuple[Path, ...]
@@ -67,7 +70,9 @@ class Source:
     seconds: tuple[float, float] | None = None
     split: str = ""
     scale: tuple[float, float] | None = None
-    listed_path: str = ""
+    may_be_trimmed: bool = False
+    depth: int = 0
+    references: tuple[Reference, ...] = ()
 
     @property
     def file_name(self) -> str:
@@ -184,22 +189,23 @@ def find_in_folder(folder: Path, kinds: Sequence[Accepted]) -> tuple[list[Source
     files = [(name, path, finding.kind_of(path)) for name, path in _named_files(folder, links_last=for_flow)]
     outputs = own_outputs(folder, [path for _, path, _ in files])
     files = [(name, path, kind) for name, path, kind in files if path not in outputs]
-    clips: dict[Path, list[Path]] = {}
+    clips: dict[Path, None] = {}
     if "frames" in kinds:
         mixed = {
             path.parent for _, path, kind in files if not for_flow and (kind == "video" or path.name == FLOW_RECORD)
         }
         with_images = dict.fromkeys(path.parent for _, path, kind in files if kind == "image")
-        clips = {each: frames for each in with_images if each not in mixed and (frames := _frames_in(each, kinds))}
+        clips = dict.fromkeys(each for each in with_images if each not in mixed and _has_frames(each, kinds))
         if "image" not in kinds and (skipped := [str(each) for each in with_images if each in mixed]):
             logger.warning("skipped the images beside videos or flow files in %s", some_of(skipped, SHOWN_FOLDERS))
-    in_clips = {frame for frames in clips.values() for frame in frames}
-    found = [
-        Source((path,), name, kind) for name, path, kind in files if kind and kind in kinds and path not in in_clips
-    ]
-    found += [Source((clip,), _clip_name(clip, folder), "video") for clip in clips]
 
-    others = [path for _, path, kind in files if kind not in kinds and not (kind == "image" and path.parent in clips)]
+    # The images of a clip's folder are its frames, or else its flow, masks or previews.
+    loose = [(name, path, kind) for name, path, kind in files if not (kind == "image" and path.parent in clips)]
+    entries = [*loose, *((_clip_name(clip, folder), clip, "video") for clip in clips)]
+    found = [
+        Source((path,), name, kind, depth=name.count("/")) for name, path, kind in entries if kind and kind in kinds
+    ]
+    others = [path for _, path, kind in loose if kind not in kinds]
     if not found:
         wanted = _wanted(kinds) + (" and no numbered frames of one clip" if "frames" in kinds else "")
         endings = finding.count_endings(Counter(path.suffix.lower() for path in others))
@@ -208,8 +214,8 @@ def find_in_folder(folder: Path, kinds: Sequence[Accepted]) -> tuple[list[Source
     return found, others
 
 
-def _frames_in(folder: Path, kinds: Sequence[Accepted]) -> list[Path]:
-    """Return the frames of the clip in a folder, if any. Where single images are accepted, frames must be numbered."""
+def _has_frames(folder: Path, kinds: Sequence[Accepted]) -> bool:
+    """Return whether a folder has the frames of a clip. Where single images are accepted, frames must be numbered."""
     try:
         frames = select_frames(folder)
         if len(frames) == 1:
@@ -217,8 +223,8 @@ def _frames_in(folder: Path, kinds: Sequence[Accepted]) -> list[Path]:
     except ValueError as error:
         if "image" not in kinds:
             logger.warning("skipped the images in %s: %s", folder, error)
-        return []
-    return frames if "image" not in kinds or all(NUMBER.search(frame.stem) for frame in frames) else []
+        return False
+    return "image" not in kinds or all(NUMBER.search(frame.stem) for frame in frames)
 
 
 def own_name(path: Path) -> str:
@@ -274,7 +280,8 @@ def _find_pair(paths: Sequence[Path], command: str) -> tuple[Path, Path] | None:
 
 def _in_list(listing: Path, kinds: Sequence[Accepted]) -> tuple[list[Source], int]:
     """Find the files in a list, and how many of its lines are comments."""
-    lines, comments = read_clip_list(listing, give_up="missing" not in kinds)
+    listed = read_clip_list(listing, give_up="missing" not in kinds)
+    lines, comments = listed.clips, listed.comments
     may_be_missing = "missing" in kinds and any((listing.parent / line.path).exists() for line in lines)
     takes_folders = "frames" in kinds or "listed frames" in kinds
     found = []
@@ -294,12 +301,18 @@ def _in_list(listing: Path, kinds: Sequence[Accepted]) -> tuple[list[Source], in
             f"{listing} gives start and end times, but this task reads only whole videos; trim the videos, or delete "
             "these columns"
         )
-    sources = _told_apart(found)
-    for position, line in enumerate(lines):
-        sources[position] = replace(sources[position], split=line.split, listed_path=line.listed_path)
-        if line.seconds:
-            name = f"{sources[position].name}@{line.seconds[0]}-{line.seconds[1]}"
-            sources[position] = replace(sources[position], name=name, seconds=line.seconds)
+    sources = [
+        replace(
+            source,
+            name=f"{source.name}@{line.seconds[0]}-{line.seconds[1]}" if line.seconds else source.name,
+            seconds=line.seconds,
+            split=line.split,
+            may_be_trimmed=listed.has_youtube_ids,
+            depth=line.depth,
+            references=(line.reference,) if line.reference else (),
+        )
+        for source, line in zip(_told_apart(found), lines, strict=True)
+    ]
     return sources, comments
 
 
@@ -365,6 +378,8 @@ def _without_collisions(items: Iterable[Source]) -> tuple[Source, ...]:
                 f"{first.paths[0]} and {item.paths[0]} would both be written to {item.name}.*; "
                 "run them with different output folders, or pass their common parent folder"
             )
+        if others := [each for each in item.references if each not in first.references]:
+            kept[key] = replace(first, references=(*first.references, *others))
     return tuple(kept.values())
 
 

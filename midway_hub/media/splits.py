@@ -4,6 +4,7 @@ import logging
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from itertools import takewhile
 from pathlib import Path, PurePath
 
@@ -15,7 +16,7 @@ logger = logging.getLogger("midway_hub")
 
 SPLITS = {
     **{"train": "train", "training": "train", "val": "val", "valid": "val", "test": "test", "testing": "test"},
-    **{"validation": "val", "dev": "val"},
+    **{"validation": "val", "validate": "val", "dev": "val"},
 }
 """The split that each folder name means, in lower case. Of several names for one split, the first is preferred."""
 
@@ -52,6 +53,19 @@ def warn_of_splits(folder: Path, choice: str) -> None:
 def split_of(name: str) -> str | None:
     """Return which split a name such as `Train`, `val_256` or `test1` stands for."""
     return SPLITS.get(re.split(r"[\W\d_]", name.lower())[0])
+
+
+@lru_cache(maxsize=4096)
+def split_in_name(name: str) -> str:
+    """Return the split that a name such as `videos_train` or `testlist01` mentions; empty for none, or for several."""
+    words = [word.removesuffix("list").removesuffix("set") for word in re.findall(r"[a-z]+", name.lower())]
+    splits = {SPLITS[word] for word in words if word in SPLITS}
+    return splits.pop() if len(splits) == 1 else ""
+
+
+def split_of_parent(name: str) -> str:
+    """Do as `split_in_name` for a folder above a dataset's clips, where `dev` usually contains a user's projects."""
+    return "" if name == "dev" else split_in_name(name)
 
 
 def is_split_name(name: str) -> bool:

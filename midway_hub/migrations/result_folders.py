@@ -6,6 +6,7 @@ they are readable, which misses some damage.
 """
 
 import re
+import unicodedata
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
@@ -135,6 +136,11 @@ def source_of_linked_folder(source: str, path: Path, metadata: Mapping[str, str]
         return source
     folder, slash, _ = source.rpartition("/")
     return folder + slash + re.sub(r"@[\d.]+-[\d.]+$", "", path.stem)
+
+
+def path_without_root(metadata: Mapping[str, str], source: str) -> str:
+    """Return all that a file of arrays knew of its video's place up to 0.9: its path in a list, or else its source."""
+    return metadata.get("listed_path") or unicodedata.normalize("NFC", source)
 
 
 def predates_checksums(metadata: Mapping[str, str]) -> bool:

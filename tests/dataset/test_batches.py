@@ -90,6 +90,11 @@ def test_added_tensors_are_padded(folders):
     assert data[0]["timestamps"].dtype == torch.float64
 
 
+def test_own_mask_is_not_replaced():
+    with pytest.raises(ValueError, match="'mask'"):
+        mh.FeatureDataset.collate([{"timestamps": torch.zeros(2), "mask": torch.ones(2, 8, 8)}])
+
+
 def test_items_without_times_name_the_trainers_option():
     with pytest.raises(ValueError, match="remove_unused_columns"):
         mh.FeatureDataset.collate([{"cls": torch.zeros(2, 3)}])

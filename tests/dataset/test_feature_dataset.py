@@ -232,6 +232,20 @@ def test_files_of_other_programs_are_ignored(folder, tmp_path):
     assert len(mh.load_motion(tmp_path)) == sum(LENGTHS.values()) - len(LENGTHS)
 
 
+@pytest.mark.parametrize("dtype", [torch.int32, torch.bool, torch.int8])
+def test_added_arrays_are_read(folder, tmp_path, dtype):
+    stored = folder / "a.mp4.safetensors"
+    added = {"contact": (torch.arange(12) % 2).to(dtype), "half": torch.zeros(12, dtype=torch.bfloat16)}
+    save_file(load_file(stored) | added, tmp_path / stored.name, read_metadata(stored))
+    data = mh.FeatureDataset(tmp_path, 3, keys=["cls", "contact"])
+    assert_close(data[1]["contact"], added["contact"][1:4])
+    assert len(mh.load_features(tmp_path)) == len(mh.load_features(tmp_path / stored.name, kind="patches")) == 12
+    with pytest.raises(ValueError, match="'half'"):
+        mh.FeatureDataset(tmp_path, keys=["half"])[0]
+    with pytest.raises(ValueError, match="'contact'"):
+        _ = data.extractor
+
+
 @pytest.mark.parametrize("name", ["copy of a.mp4.safetensors", "a.mp4 (1).safetensors"])
 def test_two_files_of_one_source_are_refused(folder, tmp_path, name):
     shutil.copytree(folder, tmp_path, dirs_exist_ok=True)
@@ -245,8 +259,9 @@ def test_two_files_of_one_source_are_refused(folder, tmp_path, name):
 def test_linked_folders_of_earlier_releases_stay_apart(folder, tmp_path):
     stored = folder / "a.mp4.safetensors"
     earlier = {"package_version": "0.8.0", "reader": "images", "source_name": '["frames"]'}
+    metadata = {key: text for key, text in read_metadata(stored).items() if key not in ("location", "duration")}
     for link in ("first", "second"):
-        save_file(load_file(stored), tmp_path / f"{link}.safetensors", read_metadata(stored) | earlier)
+        save_file(load_file(stored), tmp_path / f"{link}.safetensors", metadata | earlier)
     assert mh.FeatureDataset(tmp_path).sources == ("first", "second")
     (tmp_path / "first.safetensors").unlink()
     assert mh.FeatureDataset(tmp_path, table=pd.DataFrame({"path": ["second"]})).sources == ("frames",)

@@ -6,14 +6,12 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
-from extraction import make_video
-from PIL import Image
+from collections_of_clips import SMALL, lengths, write, write_clip
 
 import midway_hub as mh
 from midway_hub.inference import read_metadata
 from midway_hub.jobs.features import extract_features
 
-SMALL = {"processor": mh.MidwayImageProcessor(fit="resize", size=(16, 16)), "keep": ["cls"]}
 KINETICS = "label,youtube_id,time_start,time_end,split\n"
 CLIPS = {"wave/a.mp4": 2, "wave/b.mp4": 3, "jump/c.mp4": 4, "jump/a.mp4": 5}  # frames, by which tests tell them apart
 
@@ -25,32 +23,12 @@ def root(tmp_path, monkeypatch):
 
 @pytest.fixture(scope="module")
 def features(net, tmp_path_factory):
-    """The features of a folder of videos, which record no listed paths."""
+    """The features of a folder of videos, which no list named."""
     folder = tmp_path_factory.mktemp("collection")
     for seed, (name, length) in enumerate(CLIPS.items()):
         write_clip(folder / "clips" / name, length, seed)
     extract_features(net, folder / "clips", folder / "features", **SMALL)
     return folder / "features"
-
-
-def write(name, text, encoding="utf-8"):
-    Path(name).parent.mkdir(parents=True, exist_ok=True)
-    Path(name).write_bytes(text.encode(encoding))
-    return name
-
-
-def write_clip(name, length, seed=0):
-    """Write a video, or a folder of frames if the name has no extension."""
-    if Path(name).suffix:
-        make_video(Path(name), length, (16, 16), seed)
-        return
-    Path(name).mkdir(parents=True)
-    for number in range(length):
-        Image.fromarray(np.full((16, 16, 3), 9 * seed + number, np.uint8)).save(f"{name}/img_{number + 1:05d}.png")
-
-
-def lengths(data):
-    return [len(item["cls"]) for item in data]
 
 
 def labelled(data):
@@ -155,7 +133,14 @@ def test_accents_match_in_either_form(net):
         (["b", "a", "b", ""], ["b", "c", "a"], ["b", "c", "a"], (0, 2, 0, -100)),
         (["7", "3.0", "7", "3"], [7, 3], [7, 3], (0, 1, 0, 1)),
         (["", "", "", ""], ["a"], ["a"], (-100,) * 4),
-        (["x", "x", "x", "x"], "folders", ["jump", "wave"], (1, 1, 0, 0)),
+        (["1", "n/a", "NULL", "3"], None, range(4), (1, -100, -100, 3)),
+        (["1", "None", "<NA>", "3"], None, range(4), (1, -100, -100, 3)),
+        (["wave", "None", "n/a", "null"], None, ["None", "null", "wave"], (2, 0, -100, 1)),
+        (["1", "-1", "-1.0", "1"], [-1, 1], [-1, 1], (1, 0, 0, 1)),
+        (["1", "-1", "None", "1"], [0, 1], [0, 1], (1, -100, -100, 1)),
+        (["1", "?", "2", "1"], ["?", "1", "2"], ["?", "1", "2"], (1, 0, 2, 1)),
+        (["a|b", "[c]", "a|b", ""], ["[c]", "a|b"], ["[c]", "a|b"], (1, 0, 1, -100)),
+        (["x;y", "x", "x", "x"], "folders", ["jump", "wave"], (1, 1, 0, 0)),
     ],
 )
 def test_labels_become_indices(features, labels, classes, expected_classes, expected):
@@ -173,6 +158,52 @@ def test_folders_give_classes(features):
     data = mh.FeatureDataset(features, classes="folders", sources=["wave/b.mp4"])
     assert (data.classes, data.labels) == (["jump", "wave"], (1,))
     assert "row" not in data[0]
+    bare = mh.FeatureDataset(features, table=write("ids.txt", "b\nc\ngone\n"), classes="folders", skip_missing=True)
+    assert labelled(bare) == [(3, "wave"), (4, "jump")]
+
+
+def test_clip_without_a_folder_has_no_class(net):
+    write_clip("clips/b.mp4", 2)
+    extract_features(net, "clips", "features", **SMALL)
+    with pytest.raises(ValueError, match=r"line 1.*b\.mp4"):
+        mh.FeatureDataset("features", table=write("list.txt", "b.mp4\n"), classes="folders")
+
+
+@pytest.mark.parametrize("name", ["test.csv", "val_labels.csv", "testlist01.txt", "Validation/metadata.csv"])
+def test_held_out_names_need_classes(features, name):
+    table = write(name, "path,label\nwave/b.mp4,wave\n")
+    with pytest.raises(ValueError, match="classes="):
+        mh.FeatureDataset(features, table=table)
+    assert mh.FeatureDataset(features, table=table, classes=["jump", "wave"]).labels == (1,)
+    assert mh.FeatureDataset(features, table=write(name, "path,label\nwave/b.mp4,3\n")).labels == (3,)
+
+
+@pytest.mark.parametrize("name", ["train.csv", "test_drive/labels.csv", "dev/labels.csv", "train_test.csv"])
+def test_other_tables_number_their_names(features, name):
+    assert mh.FeatureDataset(features, table=write(name, "path,label\nwave/b.mp4,wave\n")).labels == (0,)
+
+
+@pytest.mark.parametrize("cell", [[0, 2], (1,), {"run"}, np.array([0, 2])], ids=str)
+def test_lists_in_a_data_frame_are_refused(features, cell):
+    with pytest.raises(ValueError, match="row 1"):
+        mh.FeatureDataset(features, table=pd.DataFrame({"path": ["b.mp4", "c.mp4"], "label": ["1", cell]}))
+
+
+def test_similar_classes_are_named(features, caplog):
+    mh.FeatureDataset(features, table=write("labels.csv", "path,label\nb.mp4,Wave\nc.mp4,wave\n"))
+    assert "'Wave' and 'wave'" in caplog.text
+
+
+def test_row_without_a_header(features):
+    table = write("labels.csv", "wave/b.mp4,wave\n\njump/c.mp4,jump\n")
+    frame = pd.read_csv(table, header=None)
+    assert [frame.iloc[item["row"]][1] for item in mh.FeatureDataset(features, table=table)] == ["wave", "jump"]
+
+
+@pytest.mark.parametrize("line", ["b 1.5 3.0", "b 6 8"])
+def test_times_without_a_header_are_refused(features, line):
+    with pytest.raises(ValueError, match=r"line 1.*time_start"):
+        mh.FeatureDataset(features, table=write("Wave_val.txt", line))
 
 
 @pytest.mark.parametrize(
@@ -181,14 +212,20 @@ def test_folders_give_classes(features):
         ("wave/a.mp4,a,train\nwave/x.mp4,a,train\ny.mp4,a,train", {}, FileNotFoundError, r"2 of 3.*x\.mp4.*line 3.*-o"),
         ("ave/a.mp4,a,train", {"skip_missing": True}, FileNotFoundError, r"ave/a\.mp4"),
         ("wave/b.mp4,a,train\na.mp4,a,test", {"split": "train"}, ValueError, r"line 3.*jump.a\.mp4.*wave.a\.mp4"),
-        ("x/wave/a.mp4,a,train\ny/wave/a.mp4,a,test", {"split": "train"}, ValueError, "x/wave.*line 2.*y/wave.*line 3"),
+        ("x/clips/wave/a,a,\ny/clips/wave/a,a,test", {"split": "test"}, ValueError, "x/clips.*line 2.*y/clips.*line 3"),
+        ("wave/a.mp4,a,train\nwave/a.mp4,a,Test", {"split": "train"}, ValueError, "train.*line 2.*Test.*line 3"),
         ("wave/a.mp4,a,train", {"split": "val"}, ValueError, "'train'.*'val'"),
         ("wave/a.mp4,a,", {"split": "val"}, ValueError, "'val'"),
         ("wave/a.mp4,1,\nwave/b.mp4,0.25,", {}, ValueError, r"line 3.*'0\.25'"),
         ("wave/a.mp4,-2,", {}, ValueError, "line 2.*'-2'"),
         ("wave/a.mp4,a,\nwave/b.mp4,b,", {"classes": ["a"]}, ValueError, "line 3.*'b'"),
         ("wave/a.mp4,a,", {"classes": ["a", "b", "a"]}, ValueError, "'a'"),
-        ("b.mp4,a,", {"classes": "folders"}, ValueError, r"line 2.*b\.mp4"),
+        ("wave/a.mp4,1,\nwave/b.mp4,?,\njump/c.mp4,0,", {}, ValueError, r"line 3.*'\?'"),
+        ("wave/a.mp4,1,\nwave/b.mp4,1,\njump/c.mp4,unknown,", {}, ValueError, "line 4.*'unknown'"),
+        ("wave/a.mp4,1,\nwave/b.mp4,-1,", {}, ValueError, r"line 3.*classes=\[-1, 1\]"),
+        ("wave/a.mp4,+1,\nwave/b.mp4,-1.0,", {}, ValueError, r"line 3.*classes=\[-1, 1\]"),
+        ("wave/a.mp4,a,\nwave/b.mp4,a;b,", {}, ValueError, "line 3.*'a;b'"),
+        ("wave/a.mp4,a,val\nwave/b.mp4,b,Testing", {}, ValueError, "classes="),
         ("wave/a.mp4,1,\nwave/b.mp4,2 3,", {}, ValueError, "line 3.*'2 3'"),
         ('wave/a.mp4,a,\nwave/b.mp4,"b,\njump/c.mp4,c,', {}, ValueError, "line 3"),
         ("wave/a.mp4,a,", {"classes": {"a": 1, "b": 0}}, ValueError, "'a': 1"),
@@ -233,7 +270,7 @@ def test_splits_with_equal_names_stay_apart(net, tmp_path, is_absolute):
         name, prefix = (
             (f"{split}.csv", f"{tmp_path}/data/{split}/") if is_absolute else (f"data/{split}/metadata.csv", "")
         )
-        tables[split] = write(name, f"file_name,label\n{prefix}videos/001.mp4,a\n")
+        tables[split] = write(name, f"file_name,label\n{prefix}videos/001.mp4,0\n")
     extract_features(net, tables["train"], "features", **SMALL)
     assert lengths(mh.FeatureDataset("features", table=tables["train"])) == [2]
     with pytest.raises(FileNotFoundError, match="001"):
@@ -246,7 +283,7 @@ def test_splits_with_equal_names_stay_apart(net, tmp_path, is_absolute):
 @pytest.mark.parametrize(("lists", "name"), [("data", "001.mp4"), ("data", "a/001"), ("data/annotations", "001.mp4")])
 def test_tables_named_as_their_folders_stay_apart(net, lists, name, from_table):
     folders = [Path("data", split) for split in ("train", "test")]
-    tables = [write(f"{lists}/{folder.name}.csv", f"path,label\n{name},a\n") for folder in folders]
+    tables = [write(f"{lists}/{folder.name}.csv", f"path,label\n{name},0\n") for folder in folders]
     for length, folder in enumerate(folders, start=2):
         write_clip((folder / name).with_suffix(".mp4"), length, length)
     inputs = tables if from_table else folders
@@ -266,7 +303,9 @@ def test_validation_table_of_training_clips(net, name):
     write_clip("data/train/001.mp4", 2)
     write_clip("data/val/002.mp4", 3)
     extract_features(net, write("data/train.csv", f"path,label\n{name},a\n"), "features", **SMALL)
-    assert lengths(mh.FeatureDataset("features", table=write("data/val.csv", "path,label\n001.mp4,a\n"))) == [2]
+    with pytest.raises(FileNotFoundError, match=r"001\.mp4.*split train"):
+        mh.FeatureDataset("features", table=write("data/val.csv", "path,label\n001.mp4,0\n"))
+    assert lengths(mh.FeatureDataset("features", table=write("data/val.csv", "path,label\ntrain/001.mp4,0\n"))) == [2]
 
 
 def test_splits_in_a_folder_that_is_named_as_one(net):

@@ -72,12 +72,12 @@ def test_options_of_time_make_clips(extract, caplog, options, frames):
     assert len(warnings_with(caplog, "clips: 1")) == 1
 
 
-def test_other_images_stay_inputs(extract):
+def test_images_beside_videos_stay_inputs(extract):
     write_images("data/a", ["1.png", "2.png", "3.png", "cover.png"])
     write_images("data/b", ["1.png", "2.png"])
     make_video(Path("data/b/clip.mp4"), 3)
     extract("data", "out", every=2)
-    assert stored("out") == {"a": [0, 2], "a/cover.png": [0], "b/1.png": [0], "b/2.png": [0], "b/clip.mp4": [0, 2]}
+    assert stored("out") == {"a": [0, 2], "b/1.png": [0], "b/2.png": [0], "b/clip.mp4": [0, 2]}
 
 
 def test_numbered_images_stay_single_by_default(extract, caplog):
@@ -101,6 +101,22 @@ def test_lists_of_folders(extract, name, text, motion):
     Path(name).write_text(text)
     assert not extract(name, "out", motion=motion).failed
     assert stored("out") == {"1": [0, 1, 2], "2": [0, 1, 2]}
+
+
+@pytest.mark.parametrize(
+    ("frames", "others"),
+    [
+        ("img_{}.jpg", ["flow_x_{}.jpg", "flow_y_{}.jpg"]),
+        ("img_{}.jpg", ["preview.jpg"]),
+        ("flower_{}.jpg", ["label_{}.png"]),
+        ("masked_man_{}.jpg", ["masks_{}.png", "FlowX{}.png"]),
+    ],
+)
+def test_other_images_of_a_clip_are_skipped(extract, frames, others):
+    write_images("rawframes/a", [frames.format(number) for number in range(4)])
+    write_images("rawframes/a", [name.format(number) for name in others for number in range(3)])
+    assert not extract("rawframes", "out", frame_rate=30).failed
+    assert stored("out") == {"a": [0, 1, 2, 3]}
 
 
 @pytest.mark.whole

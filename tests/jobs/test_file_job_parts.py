@@ -31,7 +31,7 @@ def frames():
 @pytest.mark.whole
 def test_a_part_that_was_read_whole_is_not_kept(monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(inputs, "_is_trimmed", lambda *_: True)
+        patch.setattr(inputs, "is_trimmed", lambda *_, **__: True)
         assert features("1.5,60").exit_code == 0
     assert frames()[0] == 0
 

@@ -8,7 +8,7 @@ import pytest
 from PIL import Image, features
 
 from midway_hub.media.finding import files_in, kind_of
-from midway_hub.media.path_lists import read_list
+from midway_hub.media.lists.paths import read_list
 from midway_hub.media.sources import CLIPS, PAIRS, find_clips
 from midway_hub.media.splits import find_splits, split_folder
 from midway_hub.media.video import open_video

@@ -6,8 +6,8 @@ import pytest
 from extraction import make_video
 from full_disk import file_size_limit
 
-from midway_hub.media.clip_lists import PROBED_LINES, read_clip_list
 from midway_hub.media.inputs import open_clip
+from midway_hub.media.lists.reading import PROBED_LINES, read_clip_list
 
 
 def test_change_of_size_is_named(tmp_path, caplog):
@@ -28,4 +28,4 @@ def test_failed_upload_leaves_no_file(tmp_path, monkeypatch):
 
 def test_long_list_of_missing_files_is_not_read_to_its_end(tmp_path):
     (tmp_path / "list.txt").write_text("".join(f"{number}.mp4\n" for number in range(20_000)), encoding="utf-8")
-    assert len(read_clip_list(tmp_path / "list.txt", give_up=True)[0]) == PROBED_LINES
+    assert len(read_clip_list(tmp_path / "list.txt", give_up=True).clips) == PROBED_LINES

@@ -36,6 +36,8 @@ def make(names):
         ("train/a Valid/a", ["train", "val"]),
         ("/test/data/a /test/data/b", ["", ""]),
         ("images val/images", ["", "val"]),
+        ("train/a validate/a", ["train", "val"]),
+        ("train_256 Validate_256", ["train", "val"]),
         ("train2017 val2017", ["train", "val"]),
         ("seg_train seg_test", ["train", "test"]),
         ("train_station test_drive", ["", ""]),
@@ -47,7 +49,13 @@ def test_folders_name_their_splits(folders, splits):
 
 
 @pytest.mark.parametrize(
-    ("splits", "kept"), [(["Train", "holdout", ""], "ac"), (["test", "test", "testing"], "abc"), ([""] * 3, "abc")]
+    ("splits", "kept"),
+    [
+        (["Train", "holdout", ""], "ac"),
+        (["validate", "train", ""], "bc"),
+        (["test", "test", "testing"], "abc"),
+        ([""] * 3, "abc"),
+    ],
 )
 def test_training_split_is_kept(splits, kept):
     assert without_held_out("abc", splits, "data") == [*kept]

@@ -186,7 +186,7 @@ def _hold_out(paths: list[Path], root: Path, fraction: float) -> list[Path]:
 
 
 @dataclass(frozen=True)
-class FeatureExtractor:
+class ImageEncoder:
     """An encoder that gives one feature vector per image."""
 
     name: str  # in tables
@@ -196,8 +196,8 @@ class FeatureExtractor:
 
 def network_encoder(
     network: MidwayNetwork, processor: MidwayImageProcessor, *, name: str, kind: Pooling = "cls"
-) -> FeatureExtractor:
-    """Wrap a network's encoder as a feature extractor.
+) -> ImageEncoder:
+    """Wrap a network's encoder as an `ImageEncoder`.
 
     Args:
         kind: `cls` for the CLS token, `mean` for the mean of the patch tokens, or `both` for their concatenation.
@@ -213,11 +213,11 @@ def network_encoder(
         return torch.cat(pooled[kind], dim=1).cpu()
 
     settings = {"features": kind, "processor": processor.to_dict(), **network_settings(network)}
-    return FeatureExtractor(name=f"{name} {kind}", encode=encode, settings=settings)
+    return ImageEncoder(name=f"{name} {kind}", encode=encode, settings=settings)
 
 
 def extract_features(
-    encoder: FeatureExtractor,
+    encoder: ImageEncoder,
     files: Sequence[Path],
     *,
     cache: Path | None = None,
@@ -258,7 +258,7 @@ def extract_features(
     return torch.from_numpy(np.concatenate(chunks))
 
 
-def _encode_files(encoder: FeatureExtractor, paths: Sequence[Path], pool: ThreadPoolExecutor) -> Tensor:
+def _encode_files(encoder: ImageEncoder, paths: Sequence[Path], pool: ThreadPoolExecutor) -> Tensor:
     """Decode a batch of images in parallel, and return their features (B, D)."""
     features = encoder.encode(list(pool.map(partial(load_frame, name="image"), paths)))
     for path, is_finite in zip(paths, features.isfinite().all(1), strict=True):
@@ -267,7 +267,7 @@ def _encode_files(encoder: FeatureExtractor, paths: Sequence[Path], pool: Thread
     return features
 
 
-def _cache_key(encoder: FeatureExtractor, paths: Sequence[Path]) -> str:
+def _cache_key(encoder: ImageEncoder, paths: Sequence[Path]) -> str:
     """Hash the encoder's settings, except for the device, and each file's path, size and modification time."""
     files = [
         (str(path), status.st_size, status.st_mtime_ns)
@@ -334,7 +334,7 @@ class ClassificationEvaluation:
 
 
 def evaluate_classification(
-    encoder: FeatureExtractor,
+    encoder: ImageEncoder,
     dataset: ClassificationDataset,
     *,
     neighbors: int = 20,

@@ -11,15 +11,17 @@ from dataclasses import dataclass, replace
 from itertools import chain, islice
 from numbers import Integral
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from midway_hub._utils.files.listing import is_hidden
 from midway_hub._utils.messages import shown, some_of
 from midway_hub._utils.urls import is_url, redact_urls
-from midway_hub.media.clip_lists import is_clip_list, locate_clips, read_clip_list
 from midway_hub.media.finding import kind_of
 from midway_hub.media.inputs import STACK_AXES
-from midway_hub.media.list_parsing import ListedClip, is_missing_value, parse_data_frame
+from midway_hub.media.lists.labels import read_labels
+from midway_hub.media.lists.parsing import is_missing_value, parse_data_frame
+from midway_hub.media.lists.reading import is_clip_list, locate_clips, read_clip_list
+from midway_hub.media.lists.rows import ClipList, ListedClip
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.sources import CLIPS, find_in_folder, missing_file
 from midway_hub.media.video import FrameReader
@@ -40,12 +42,14 @@ class ClipEntry:
         label: Its class; empty if it lacks one, and None if the input has no labels.
         seconds: Start and end of the part of the video that is meant; default: all of it.
         split: The name of its split, such as `train`, if a table gives it.
+        may_be_trimmed: As for a `Source`.
     """
 
     source: Any
     label: str | None = None
     seconds: tuple[float, float] | None = None
     split: str = ""
+    may_be_trimmed: bool = False
 
     @property
     def path(self) -> Path | None:
@@ -76,7 +80,14 @@ class ClipCollection:
         return sorted({entry.label for entry in self.entries if entry.label}, key=natural_path_key)
 
 
-def read_collection(source: Any, *, skip_missing: bool = False) -> ClipCollection:
+class _ListOptions(NamedTuple):
+    """How lists and tables are read; `read_collection` describes the fields."""
+
+    skip_missing: bool
+    with_labels: bool
+
+
+def read_collection(source: Any, *, skip_missing: bool = False, with_labels: bool = False) -> ClipCollection:
     """List the clips of an input, without opening them.
 
     Args:
@@ -84,23 +95,24 @@ def read_collection(source: Any, *, skip_missing: bool = False) -> ClipCollectio
             arrays, a dict from classes to clips or from clips to classes, or an iterable of these or of pairs of a
             clip and its label. A `ClipCollection` is returned as it is.
         skip_missing: Leave out the files of a list file that do not exist, with a warning that names them.
+        with_labels: Also read the labels of list files and data frames.
 
     Raises:
         FileNotFoundError: A list file or one of its clips does not exist.
         TypeError: An item among clips is a number or None.
-        ValueError: There are no clips, or a list file is malformed.
+        ValueError: There are no clips, or a list file is malformed; and as `read_labels`.
     """
+    options = _ListOptions(skip_missing, with_labels)
     if isinstance(source, ClipCollection):
         return source
     if isinstance(source, str | os.PathLike):
-        return _read_path(source, skip_missing)
+        return _read_path(source, options)
     if isinstance(source, Mapping):
-        return _read_items(_pairs_of(source), skip_missing)
+        return _read_items(_pairs_of(source), options)
     if hasattr(source, "columns"):
-        listed = locate_clips(parse_data_frame(source), Path("table.csv"))
-        return _read_listed(listed, Path(), "the table", skip_missing)
+        return _read_listed(locate_clips(parse_data_frame(source)), Path(), options)
     if getattr(source, "ndim", 0) > STACK_AXES:
-        return _read_items([*source], skip_missing)
+        return _read_items([*source], options)
     if not _is_iterable(source):
         return _single(source)
 
@@ -113,7 +125,7 @@ def read_collection(source: Any, *, skip_missing: bool = False) -> ClipCollectio
         head += islice(items, LOOK_AHEAD)
     if head and not any(map(_has_clips, head)):
         return _single(source if isinstance(source, list | tuple) else chain(head, items))
-    return _read_items([*head, *items], skip_missing)
+    return _read_items([*head, *items], options)
 
 
 def _single(source: Any) -> ClipCollection:
@@ -121,7 +133,7 @@ def _single(source: Any) -> ClipCollection:
 
 
 # -- paths -------------------------------------------------------------------------------------------------------------
-def _read_path(source: str | os.PathLike[str], skip_missing: bool) -> ClipCollection:
+def _read_path(source: str | os.PathLike[str], options: _ListOptions) -> ClipCollection:
     path = _local_path(source)
     if path is None:
         return _single(source)
@@ -129,10 +141,9 @@ def _read_path(source: str | os.PathLike[str], skip_missing: bool) -> ClipCollec
         clips = _clips_below(path)
         return _single(path) if clips == [path] else ClipCollection([*map(ClipEntry, clips)])
     if is_clip_list(path) and path.exists():
-        listed, _ = read_clip_list(path)
-        if listed and all(kind_of(path.parent / clip.path) == "image" and not clip.label for clip in listed):
-            return _single(path)  # the frames of one clip
-        return _read_listed(listed, path.parent, str(path), skip_missing)
+        listed = read_clip_list(path)
+        are_frames = all(kind_of(path.parent / clip.path) == "image" and not any(clip.labels) for clip in listed.clips)
+        return _single(path) if listed.clips and are_frames else _read_listed(listed, path.parent, options)
     clips = [] if path.exists() else _clips_matching(path)
     return ClipCollection([*map(ClipEntry, clips)]) if clips else _single(source)
 
@@ -181,33 +192,37 @@ def _warn_of_skipped(source: Path, paths: Sequence[Path]) -> None:
 
 
 # -- lists -------------------------------------------------------------------------------------------------------------
-def _read_listed(listed: Sequence[ListedClip], folder: Path, name: str, skip_missing: bool) -> ClipCollection:
+def _read_listed(listed: ClipList, folder: Path, options: _ListOptions) -> ClipCollection:
     """Read the lines of a list file or a table, whose paths are relative to a folder."""
-    if not listed:
+    name, clips = listed.name, listed.clips
+    if not clips:
         raise ValueError(f"{name} lists no clips; expected one path per line, which a label may follow")
+    has_labels = options.with_labels and not listed.has_only_paths
+    labels = dict(zip(clips, read_labels(listed), strict=True)) if has_labels else {}
+
     present: list[ListedClip] = []
     missing: list[ListedClip] = []
-    for clip in listed:
+    for clip in clips:
         (present if os.access(folder / clip.path, os.F_OK) else missing).append(clip)
     if not present:
-        example = redact_urls(str(folder / listed[0].path))
+        example = redact_urls(str(folder / clips[0].path))
         raise FileNotFoundError(
-            f"none of the {len(listed)} clips of {name} was found, such as {example} in line "
-            f"{listed[0].line}; put the list beside the folder of the clips, or write their paths relative to it"
+            f"none of the {len(clips)} clips of {name} was found, such as {example} in line "
+            f"{clips[0].line}; put the list beside the folder of the clips, or write their paths relative to it"
         )
-    if missing and not skip_missing:
+    if missing and not options.skip_missing:
         raise missing_file(folder / missing[0].path, where=f"{name}, line {missing[0].line}: ")
     if missing:
         files = some_of([redact_urls(f"{clip.path} (line {clip.line})") for clip in missing], MAX_NAMED)
-        logger.warning("%s: skipped %d of %d clips, which do not exist: %s", name, len(missing), len(listed), files)
-    if lost := {clip.label for clip in missing if clip.label} - {clip.label for clip in present}:
+        logger.warning("%s: skipped %d of %d clips, which do not exist: %s", name, len(missing), len(clips), files)
+    if lost := {*labels.values()} - {"", *map(labels.get, present)}:
         logger.warning("%s: no clips are left of the classes %s", name, some_of(sorted(lost), MAX_NAMED))
 
     return ClipCollection(
         [
-            replace(entry, label=clip.label, seconds=clip.seconds, split=clip.split)
+            ClipEntry(entry.source, labels.get(clip), clip.seconds, clip.split, listed.has_youtube_ids)
             for clip in present
-            for entry in _read_item(folder / clip.path, skip_missing)
+            for entry in _read_item(folder / clip.path, options)
         ]
     )
 
@@ -229,27 +244,28 @@ def _pairs_of(mapping: Mapping[Any, Any]) -> list[_Labelled]:
     return [_Labelled(clips, str(label)) for label, clips in mapping.items()]
 
 
-def _read_items(items: Sequence[Any], skip_missing: bool) -> ClipCollection:
+def _read_items(items: Sequence[Any], options: _ListOptions) -> ClipCollection:
     if not items:
         raise ValueError("expected at least one clip or frame, got an empty collection")
     for position, item in enumerate(items):
         if is_missing_value(item) or isinstance(item, Integral | float):
             raise TypeError(f"item {position} among the clips is {shown(item)}; expected a path or frames")
-    return ClipCollection([entry for item in items for entry in _read_item(item, skip_missing)])
+    return ClipCollection([entry for item in items for entry in _read_item(item, options)])
 
 
-def _read_item(item: Any, skip_missing: bool) -> Sequence[ClipEntry]:
+def _read_item(item: Any, options: _ListOptions) -> Sequence[ClipEntry]:
     """Return the clips of one item among several. A folder of frames is exactly one, so that rows match items."""
     if isinstance(item, list | tuple) and len(item) == 2 and _has_clips(item[0]) and _is_label(item[1]):
         item = _Labelled(item[0], str(item[1]))
     if isinstance(item, _Labelled):
         if isinstance(item.source, list | tuple) and not item.source:
             raise ValueError(f"the class {item.label!r} has no clips; add some, or remove it")
-        return [replace(entry, label=item.label) for entry in _read_item(item.source, skip_missing)]
+        entries = _read_item(item.source, options._replace(with_labels=False))
+        return [replace(entry, label=item.label) for entry in entries]
 
     path = _local_path(item)
     if path is None or not path.is_dir():
-        return read_collection(item, skip_missing=skip_missing).entries
+        return read_collection(item, **options._asdict()).entries
     try:
         clips = _clips_below(path)
     except ValueError:  # opening it gives the reason, and may skip it

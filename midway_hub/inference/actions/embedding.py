@@ -172,7 +172,7 @@ def read_windows(entry: ClipEntry, reading: Reading, window: float | None) -> Ge
     """Open a clip, yield the list of its windows once, and close it; `map_windows` describes the errors."""
     with open_video_clip(entry.source, reading) as clip:
         check_window_length(window, clip)
-        part = cut_segment(clip, entry.seconds)
+        part = cut_segment(clip, entry.seconds, may_be_trimmed=entry.may_be_trimmed)
         if len(part.numbers) < 2:
             raise ValueError(f"{clip.files[0]} gives only one frame in the seconds {entry.seconds}; motion needs two")
         yield split_windows(part, window)

@@ -5,8 +5,6 @@ import json
 import logging
 import os
 import re
-import unicodedata
-from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -26,7 +24,8 @@ from midway_hub.inference.actions.embedding import ClipEncoder, map_windows
 from midway_hub.media.clip import Clip, Reading, VideoClip
 from midway_hub.media.finding import kind_of
 from midway_hub.media.identity import DECODING_REVISION, files_identity
-from midway_hub.media.list_parsing import LABEL_COLUMNS
+from midway_hub.media.lists.columns import LABEL_COLUMNS
+from midway_hub.media.lists.labels import warn_of_similar_classes
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.splits import split_of, splits_of_folders, without_held_out
 from midway_hub.models.storage.identity import network_identity, network_request
@@ -47,12 +46,7 @@ def read_examples(source: Any) -> ClipCollection:
         ValueError: There are fewer than two classes; and as `find_examples` and `read_collection`.
     """
     examples = _read_labelled(source)
-    spellings = defaultdict(list)
-    for label in examples.classes:
-        spellings[re.sub(r"[\s_]", "", unicodedata.normalize("NFKC", label).casefold())].append(repr(label))
-    for labels in spellings.values():
-        if len(labels) > 1:
-            logger.warning("%s are separate classes; if they mean the same, spell them alike", " and ".join(labels))
+    warn_of_similar_classes(examples.classes)
     return examples
 
 
@@ -61,7 +55,7 @@ def _read_labelled(source: Any) -> ClipCollection:
     if path is not None and path.is_dir():
         examples = [ClipEntry(clip, name) for name, clips in find_examples(path).items() for clip in clips]
         return ClipCollection(_training_clips(examples, str(path)))
-    clips = read_collection(source, skip_missing=True)
+    clips = read_collection(source, skip_missing=True, with_labels=True)
     name = "the examples" if path is None else str(path)
     if clips.is_single and path is not None and not path.exists():
         raise FileNotFoundError(

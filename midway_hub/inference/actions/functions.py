@@ -71,14 +71,16 @@ def embed_clip(
         Row i belongs to input i, also if a path is repeated. An item that is itself a collection, such as a folder of
         videos, gives one row for each of its clips. If a clip is left out, the later rows move up.
 
-        In a table, the columns `time_start` and `time_end` select a part of each video, in seconds. A video that ends
-        before `time_end` may already be trimmed to that part. It is read whole if it has the part's length, or if its
-        name ends with the two times, as in `ID_000017_000027.mp4`. The commands `embed`, `features` and `motion` read
-        tables in the same way. In a part, their `--every` and `--sample-fps` select the same frames as in the whole
-        video, unless the part would then get fewer than two.
+        In a table, the columns `time_start` and `time_end` select a part of each video, in seconds or as clock times
+        such as `00:01:03.90`. A video that ends before `time_end` may already be trimmed to that part. It is read whole
+        if it has the part's length, or if its name ends with the two times, as in `ID_000017_000027.mp4`. In a table
+        of YouTube ids, so is any video that is no longer than its part. The commands `embed`, `features` and `motion`
+        read tables in the same way. In a part, their `--every` and `--sample-fps` select the same frames as in the
+        whole video, unless the part would then get fewer than two.
 
-        A table with other columns of times is refused, such as `start_sec`, `from` with `to`, or `offset` with
-        `duration`. If a table selects no parts, a warning names its unused numeric columns, in case they are times.
+        A table with other columns of times is refused, such as `start_sec`, `from` with `to`, or one with cells like
+        `[0.5, 2.0]`. So is a list without a header in which two numbers follow a video. If a table selects no parts, a
+        warning names its unused numeric columns, in case they are times.
 
         A folder of frames may also contain a preview, or flow images, masks and depth maps with names such as
         `flow_x_00001.jpg`. Only its frames are read. A folder with two sequences, such as `left_1.png` and

@@ -27,7 +27,11 @@ FileFormat = Format | Literal["npy"]  # a .npy file has one array and no metadat
 _BLOCK = 1 << 22
 MAX_HEADER_BYTES = 100_000_000  # the limit of the safetensors format
 ROW_GROUP_BYTES = 1 << 26  # about as much as readers of a parquet file take at a time
-_CODES = {"float16": "F16", "float32": "F32", "float64": "F64", "int64": "I64", "uint8": "U8"}
+_CODES = {  # of the safetensors format, for all types that NumPy has too
+    **{"bool": "BOOL", "float16": "F16", "float32": "F32", "float64": "F64", "complex64": "C64"},
+    **{f"int{bits}": f"I{bits}" for bits in (8, 16, 32, 64)},
+    **{f"uint{bits}": f"U{bits}" for bits in (8, 16, 32, 64)},
+}
 _DTYPES = {code: np.dtype(name) for name, code in _CODES.items()}
 
 # -- writing -----------------------------------------------------------------------------------------------------------
@@ -258,6 +262,8 @@ def read_rows(path: Path, layout: Layout, rows: Mapping[str, slice]) -> dict[str
     with io.BufferedReader(io.FileIO(path), buffer_size=1) as file:  # a raw read would stop after 2 GiB
         for name, selection in rows.items():
             (length, *row_shape), code, offset = layout[name]
+            if code not in _DTYPES:
+                raise ValueError(f"the array {name!r} in {path} has the type {code}, which NumPy lacks; use float32")
             start, stop, _ = selection.indices(length)
             array = arrays[name] = np.empty((stop - start, *row_shape), _DTYPES[code])
             file.seek(offset + start * math.prod(row_shape) * array.itemsize)

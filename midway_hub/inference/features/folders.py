@@ -7,6 +7,7 @@ The files of a folder share their command, model, `--motion`, `--size`, `--dtype
 with latents also share `--gap` and `--sample-fps`. `--keep`, `--layers`, `--every` and `--frame-rate` may differ.
 """
 
+import json
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -19,11 +20,12 @@ import numpy as np
 from midway_hub._utils.files.json import load_json
 from midway_hub._utils.files.listing import files_below
 from midway_hub.inference.core.array_files import FORMATS, Layout, read_layout, read_rows
-from midway_hub.media.listed_paths import LISTED_PATH
-from midway_hub.migrations.result_folders import seconds_in_name, source_of_linked_folder
+from midway_hub.media.lists.locations import LOCATION
+from midway_hub.migrations.result_folders import path_without_root, seconds_in_name, source_of_linked_folder
 
 LATENTS = "latents_level_"  # begins the name of each level's array
 PAIR_TIMES = "pair_timestamps"  # in a file that also has features, whose `timestamps` are those of single frames
+DURATION = "duration"  # key of the metadata: the seconds of the whole video, or null if it has no times
 KINDS = ("features", "motion")  # the commands that write such folders
 WHOLE_VIDEO = (0.0, math.inf)  # seconds, in place of those of a part
 
@@ -45,7 +47,9 @@ class ExtractedFile:
         path: Where it is.
         source: The name of its image or video, below the input folder.
         part: The start and the end in seconds of the part of that video; None if it is the whole video.
-        listed_path: Its video's path in the list that it was extracted from; empty if it records none.
+        location: Its video's `Location` as JSON; empty if it records none.
+        rootless_path: What it records of its video's path instead; empty if it has a location.
+        duration: The seconds of its whole video; None if it records none.
         settings: The metadata that says how it was computed.
         layout: Its arrays, by name.
     """
@@ -53,9 +57,16 @@ class ExtractedFile:
     path: Path
     source: str
     part: tuple[float, float] | None
-    listed_path: str
+    location: str
+    rootless_path: str
+    duration: float | None
     settings: Mapping[str, str]
     layout: Layout
+
+    @property
+    def is_of_frames(self) -> bool:
+        """Whether a row is a frame, as in a file of `features`. Otherwise it is a pair of frames."""
+        return self.settings["kind"] == "features"
 
     def __len__(self) -> int:
         """Return the number of its frames, or for a file of `motion` that of its pairs."""
@@ -113,11 +124,19 @@ def index_folder(place: Path, kind: str | None = None) -> list[ExtractedFile]:
 
         source = "/".join([*path.parts[depth:-1], "--".join(load_json(metadata["source_name"]))])
         settings = {key: metadata[key] for key in _SETTINGS if key in metadata}
-        linked = source_of_linked_folder(source, path, metadata)
-        listed_path = metadata.get(LISTED_PATH, "" if linked == source else linked)
-        files.append(
-            ExtractedFile(path, source, part_of(path, metadata), listed_path, shared(settings), shared(layout))
+        location = metadata.get(LOCATION, "")
+        rootless_path = "" if location else path_without_root(metadata, source_of_linked_folder(source, path, metadata))
+        file = ExtractedFile(
+            path=path,
+            source=source,
+            part=part_of(path, metadata),
+            location=location,
+            rootless_path=rootless_path,
+            duration=json.loads(metadata.get(DURATION, "null")),
+            settings=shared(settings),
+            layout=shared(layout),
         )
+        files.append(file)
 
     if not files:
         raise ValueError(

@@ -463,6 +463,10 @@ class MidwayImageProcessor(SavedLocally, BaseImageProcessor):
         """Return the height and width that a frame of some size is resized to, before it is cropped or padded."""
         return place(size, self.fit, self.target, self.multiple)[0].resized
 
+    def model_size(self, size: Size) -> Size:
+        """Return the height and width of the model input for a frame of some size."""
+        return place(size, self.fit, self.target, self.multiple)[1]
+
     def describe(self, size: Sequence[int] | None = None) -> str:
         """Describe in plain English what happens to frames.
 

@@ -9,7 +9,7 @@ from torch import Tensor
 from midway_hub.models.dynamics.state import RolloutState
 from midway_hub.models.fingerprints import fingerprint, sample_digests
 from midway_hub.models.outputs import Rollout
-from midway_hub.models.provenance import BlockFeatures, HasBlocks, network_name, other_weights_error
+from midway_hub.models.provenance import HasBlocks, network_name, other_weights_error
 from midway_hub.models.running.encoded_frame import EncodedFrame, Frames, as_frame
 from midway_hub.models.running.latents import Latents, Recipient, latents_of_sequences
 
@@ -32,12 +32,13 @@ def roll_out(net: Any, start: Start, latents: Latents) -> Rollout:
     return net.dynamics.rollout(state if len(state) == count else state[[0] * count], sequences)
 
 
-def tokens_of_features(net: Any, features: BlockFeatures) -> tuple[dict[int, Tensor], tuple[int, int]]:
+def tokens_of_features(net: Any, start: HasBlocks) -> tuple[dict[int, Tensor], tuple[int, int]]:
     """Return the tokens (B, 1+N, D) of the blocks that the dynamics read, and their grid.
 
     Raises:
         ValueError: A rollout cannot start from these features.
     """
+    features = start._block_features()
     config, origin = net.config, features.origin
     network = "teacher" if config.has_one_encoder else "student"
     remedy = features.remedy.format(layers=",".join(map(str, sorted(config.levels))), network=network)
@@ -73,7 +74,7 @@ def _as_state(net: Any, start: Start) -> RolloutState:
         return _continued(net, start)
 
     if not isinstance(start, Tensor | EncodedFrame) and isinstance(start, HasBlocks):
-        tokens, grid = tokens_of_features(net, start._block_features())
+        tokens, grid = tokens_of_features(net, start)
     else:
         frame = as_frame(net, start, "frame")
         tokens, grid = frame.pair_tokens("student", blocks), frame.grid

@@ -13,7 +13,7 @@ from tiny_networks import make_minimal_net
 from midway_hub import MidwayImageProcessor, MidwayNetwork
 from midway_hub.training.evaluation.classification import (
     PENALTIES,
-    FeatureExtractor,
+    ImageEncoder,
     class_scores,
     classification_tables,
     evaluate_classification,
@@ -44,8 +44,8 @@ def flat(tmp_path):
     return tmp_path / "pictures"
 
 
-def mean_colour(name: str = "colour", offset: float = 0.0) -> FeatureExtractor:
-    return FeatureExtractor(name, lambda some: torch.stack([x.mean((1, 2)) for x in some]) + offset, {"encoder": name})
+def mean_colour(name: str = "colour", offset: float = 0.0) -> ImageEncoder:
+    return ImageEncoder(name, lambda some: torch.stack([x.mean((1, 2)) for x in some]) + offset, {"encoder": name})
 
 
 # -- which pictures ------------------------------------------------------------------------------------------------
@@ -182,7 +182,7 @@ def test_unreadable_image_is_named(flat):
 
 def test_non_finite_features_raise(flat):
     files = [path for path, _ in read_dataset(flat).test]
-    broken = FeatureExtractor("broken", lambda some: torch.tensor([[float("nan")]] * len(some)), {})
+    broken = ImageEncoder("broken", lambda some: torch.tensor([[float("nan")]] * len(some)), {})
     with pytest.raises(ValueError, match=f"{files[0].name} are not finite"):
         extract_features(broken, files)
 
@@ -243,7 +243,7 @@ def test_informative_features_beat_noise(flat):
     assert {name: scores.top1 for name, scores in found.numbers.items()} == {"knn": 100, "linear": 100}
     assert found.chance == pytest.approx(100 / 3)
     generator = torch.Generator().manual_seed(0)
-    noise = FeatureExtractor("noise", lambda some: torch.randn(len(some), 8, generator=generator), {})
+    noise = ImageEncoder("noise", lambda some: torch.randn(len(some), 8, generator=generator), {})
     assert evaluate_classification(noise, read_dataset(flat)).numbers["linear"].top1 < 90
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 from midway_hub._utils.files.listing import files_below
 from midway_hub.media.finding import kind_of
 from midway_hub.media.flow import FLOW_SUFFIXES
+from midway_hub.media.lists.paths import read_list
 from midway_hub.media.natural_order import natural_path_key
-from midway_hub.media.path_lists import read_list
 from midway_hub.media.series import one_series
 from midway_hub.media.splits import split_folder
 from midway_hub.training.data.flow.files import PairFiles
@@ -33,7 +33,7 @@ def folder_pairs(
 
     Args:
         pairs: The list file. Each line has the first frame, the second frame and the flow, relative to `root`, in the
-            format of `midway_hub.media.path_lists.read_list`.
+            format of `midway_hub.media.lists.paths.read_list`.
         images: The folder of frames.
         flow: The folder of flow files.
 

@@ -19,8 +19,8 @@ from midway_hub._utils.files.json import read_json, write_json
 from midway_hub._utils.files.listing import files_below
 from midway_hub.hub.cache import own_cache
 from midway_hub.media import finding
+from midway_hub.media.lists.paths import read_list
 from midway_hub.media.natural_order import natural_path_key
-from midway_hub.media.path_lists import read_list
 from midway_hub.media.series import one_series
 from midway_hub.media.splits import SPLITS, find_splits
 from midway_hub.training.data.clip import Clip, SampleError

@@ -1,6 +1,7 @@
-"""Read text files that list paths, as people and other programs write them."""
+"""The spellings of a path in a list, and plain lists of files, as people and other programs write them."""
 
 import os
+import posixpath
 import re
 import unicodedata
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ COMMENT = "#"
 _QUOTES = ('""', "''", "“”", "‘’")
 _WORD = re.compile(r"""(?:"[^"]+"|'[^']+'|“[^”]+”|‘[^’]+’)(?!\S)|["'“‘].+|\S+""")
 _REMARK = re.compile(r"\s+#")
+_COMMENT_AFTER_EXTENSION = re.compile(r"(\.\w+\W?)\s+#[^/\\]*$")
 _ESCAPE = re.compile(r"\\(?=[\s()&'])")
 _PLAIN = re.compile(r"[\w./-]+", re.ASCII)  # has only one spelling
 Line = tuple[int, list[str]]  # the line number from 1, and the paths in the line without quotes
@@ -94,6 +96,19 @@ def spellings(text: str) -> list[str]:
 def unescaped(text: str) -> str:
     """Return a list's path without quotes and a shell's escapes, and with `/` for Windows' separators."""
     return text if _PLAIN.fullmatch(text) else _bare(_ESCAPE.sub("", _bare(text)).replace("\\", "/"))
+
+
+def normal_path(text: str) -> str:
+    """Return a list's path with `/` and composed accents, and without quotes, `./` or a comment after its extension."""
+    if not _PLAIN.fullmatch(text):
+        text = unicodedata.normalize("NFC", unescaped(_COMMENT_AFTER_EXTENSION.sub(r"\1", text)))
+    return posixpath.normpath(text)
+
+
+def folder_name(path: str) -> str:
+    """Return the name of the folder that contains a normal path; empty if the path does not say."""
+    name = posixpath.basename(posixpath.dirname(path))
+    return "" if name == ".." else name
 
 
 def listed_path(folder: Path, text: str) -> str:

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from midway_hub.media.clip_lists import read_clip_list
+from midway_hub.media.lists.labels import read_labels
+from midway_hub.media.lists.reading import read_clip_list
 from midway_hub.media.sources import CLIPS, find_clips
 
 KINETICS = "label,youtube_id,time_start,time_end,split\n"
@@ -23,8 +24,9 @@ def write(name, text="", encoding="utf-8"):
 
 
 def read(listing):
-    clips, _ = read_clip_list(listing)
-    return [((listing.parent / clip.path).absolute().relative_to(Path.cwd()).as_posix(), clip.label) for clip in clips]
+    listed = read_clip_list(listing)
+    paths = [(listing.parent / clip.path).absolute().relative_to(Path.cwd()).as_posix() for clip in listed.clips]
+    return [*zip(paths, read_labels(listed) if listed.label_columns else [None] * len(paths), strict=True)]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
@@ -46,7 +48,16 @@ def test_forms_of_a_labelled_list(text, encoding):
 
 @pytest.mark.parametrize(
     ("text", "value"),
-    [("a.mp4 1 5", "1 5"), ("a.mp4,wave,train", "wave,train"), (f"{KINETICS}wave,x,9,3,val", "9 and 3")],
+    [
+        ("a.mp4 1 5", "1 5"),
+        ("a.mp4,wave,train", "wave,train"),
+        ("a.mp4\twave\ttrain", "wave.ttrain"),
+        ("a.mp4 1.5 3.0 wave", "1.5 3.0 wave"),
+        ("a.mp4;-1 +2.5", r"-1 \+2.5"),
+        ("a.mp4 0:01 0:05 wave", "0:01 0:05"),
+        ("a.mp4 wave 1.5 3.0", "wave 1.5 3.0"),
+        (f"{KINETICS}wave,x,9,3,val", "9 and 3"),
+    ],
 )
 def test_malformed_lines(text, value):
     with pytest.raises(ValueError, match=f"line .*{value}"):
@@ -54,8 +65,8 @@ def test_malformed_lines(text, value):
 
 
 def test_spaces_in_labels_are_alike():
-    clips, _ = read_clip_list(write("list.csv", 'path,label\na.mp4,high\xa0five\nb.mp4,"high\nfive"\n'))
-    assert [clip.label for clip in clips] == ["high five"] * 2
+    clips = read_clip_list(write("list.csv", 'path,label\na.mp4,high\xa0five\nb.mp4,"high\nfive"\n')).clips
+    assert [clip.labels for clip in clips] == [("high five",)] * 2
     with pytest.raises(ValueError, match="line 2"):
         read_clip_list(write("list.csv", "path,label\na.mp4,wave\0\n"))
 
@@ -89,7 +100,53 @@ def test_kinetics():
         ("train/xyz.mkv", "zumba"),
         ("annotations/gone_000000_000010.mp4", "zumba"),
     ]
-    assert [clip.seconds for clip in read_clip_list(listing)[0]][:2] == [None, (5, 15)]
+    assert [clip.seconds for clip in read_clip_list(listing).clips][:2] == [None, (5, 15)]
+
+
+@pytest.mark.parametrize(
+    ("line", "label"),
+    [
+        ("12;Tilting a cup, but it is empty", "Tilting a cup, but it is empty"),
+        ("12\tSit, then stand", "Sit, then stand"),
+        ("12/a.mp4 Sit, then stand", "Sit, then stand"),
+        ("12/a.mp4,2 people", "2 people"),
+    ],
+)
+def test_only_the_own_delimiter_separates(line, label):
+    write("clips/12/a.mp4")
+    assert [each for _, each in read(write("train.csv", line))] == [label]
+
+
+@pytest.mark.parametrize("text", ["77\n78\n", "video_id\n77\n78\n"])
+@pytest.mark.parametrize("suffix", ["/1.jpg", ".webm"])
+def test_ids_without_labels_are_found(text, suffix):
+    paths = [write(f"clips/{number}{suffix}").as_posix().removesuffix("/1.jpg") for number in (77, 78)]
+    assert read(write("jester-v1-test.csv", text)) == [(path, None) for path in paths]
+
+
+@pytest.mark.parametrize("listing", ["train_rawframes.txt", "lists/train_rawframes.txt"])
+def test_exact_name_comes_before_an_extension(listing):
+    write("videos/Jump/v_1.avi")
+    write("rawframes/Jump/v_1/img_1.jpg")
+    assert read(write(listing, "Jump/v_1 6 0\n")) == [("rawframes/Jump/v_1", "0")]
+
+
+def test_two_integers_after_a_video_are_refused():
+    write("videos/long_1.mp4")
+    with pytest.raises(ValueError, match=r"line 1.*long_1\.mp4"):
+        read_clip_list(write("parts.txt", "long_1 6 8\n"))
+
+
+@pytest.mark.parametrize("name", ["clap_test_split1.txt", "brush_hair_test_split3.txt"])
+def test_hmdb51_is_refused(name):
+    with pytest.raises(ValueError, match=rf"{name}.*public_datasets"):
+        read_clip_list(write(name, "a.avi 1 \n"))
+
+
+def test_clips_of_another_split_are_named(caplog):
+    write("train/1.mp4")
+    assert read(write("val.csv", "1.mp4,0\n")) == [("train/1.mp4", "0")]
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
 def test_clips_in_a_subfolder():
@@ -123,13 +180,13 @@ def test_other_columns_of_times_are_refused(titles, cells):
 
 
 def test_dates_select_no_part():
-    clips, _ = read_clip_list(write("list.csv", "path,start_time,end_user\na.mp4,2026-01-02 10:00,7\n"))
+    clips = read_clip_list(write("list.csv", "path,start_time,end_user\na.mp4,2026-01-02 10:00,7\n")).clips
     assert [clip.seconds for clip in clips] == [None]
 
 
 @pytest.mark.parametrize("title", ["stops", "ends", "starts", "bus_stop", "weekend", "utc_offset"])
 def test_other_numbers_select_no_part(title):
-    clips, _ = read_clip_list(write("list.csv", f"path,{title}\na.mp4,3\n"))
+    clips = read_clip_list(write("list.csv", f"path,{title}\na.mp4,3\n")).clips
     assert [clip.seconds for clip in clips] == [None]
 
 
@@ -153,10 +210,10 @@ def test_totals_and_fences_are_skipped(tmp_path, text):
     for name in ("a.mp4", "b.mp4"):
         (tmp_path / name).touch()
     (tmp_path / "clips.csv").write_text(text)
-    assert [clip.path for clip in read_clip_list(tmp_path / "clips.csv")[0]] == ["a.mp4", "b.mp4"]
+    assert [clip.path for clip in read_clip_list(tmp_path / "clips.csv").clips] == ["a.mp4", "b.mp4"]
 
 
 def test_clip_may_be_named_total(tmp_path):
     (tmp_path / "total").mkdir()
     (tmp_path / "clips.txt").write_text("total\n")
-    assert [clip.path for clip in read_clip_list(tmp_path / "clips.txt")[0]] == ["total"]
+    assert [clip.path for clip in read_clip_list(tmp_path / "clips.txt").clips] == ["total"]

@@ -1,13 +1,19 @@
 """A new video gets the inputs that the stored ones have."""
 
 import copy
+import json
+import pickle
+import shutil
 from pathlib import Path
 
+import numpy as np
+import pandas as pd
 import pytest
 import torch
 from commands import run_cli
 from extraction import decode, make_video
 from PIL import Image
+from processes import run_python
 from tiny_networks import make_minimal_net
 from torch.testing import assert_close
 
@@ -52,6 +58,82 @@ def test_extract_equals_the_stored_item(inputs, tmp_path, command, keys):
     assert result.exit_code == 0, result.output
     data = mh.FeatureDataset(tmp_path / "out", keys=keys)
     assert_same_item(data.extract(inputs / video), data[0])
+    data.extractor.save(tmp_path / "extractor.json")
+    assert_same_item(mh.FeatureExtractor.load(tmp_path / "extractor.json", net=inputs / "net")(inputs / video), data[0])
+
+
+IN_NEW_PROCESS = """
+import sys, torch, midway_hub as mh
+extractor = mh.FeatureExtractor.load("extractor.json")
+torch.save(extractor.collate([extractor("a.mp4", net=sys.argv[1] or None)]) | {"classes": extractor.classes}, "item.pt")
+"""
+
+
+@pytest.mark.whole
+@pytest.mark.parametrize("is_own", [False, True], ids=["default model", "own checkpoint"])
+def test_saved_extractor_works_alone(inputs, tmp_path, monkeypatch, is_own):
+    monkeypatch.chdir(tmp_path)
+    shutil.copy(inputs / "a.mp4", "a.mp4")
+    model = ["--model", shutil.copytree(inputs / "net", tmp_path / "secret/net")] if is_own else []
+    Path("labels.csv").write_text("path,label\na.mp4,wave\n")
+    result = run_cli("features", "labels.csv", "--motion", "--size", "28", "--every", "4", *model, "-o", "features")
+    assert result.exit_code == 0, result.output
+    data = mh.FeatureDataset("features", table="labels.csv")
+    expected = data.collate([data[0]])
+    data.extractor.save("extractor.json")
+    text = Path("extractor.json").read_text()
+    assert len(text) < 4000
+    assert not any(word in text for word in ("secret", "a.mp4", tmp_path.name))
+
+    shutil.rmtree("features")
+    Path("labels.csv").unlink()
+    result = run_python("-c", IN_NEW_PROCESS, shutil.move("secret/net", "moved") if is_own else "")
+    assert result.returncode == 0, result.stderr
+    batch = torch.load("item.pt")
+    assert batch.pop("classes") == ["wave"]
+    assert_same_item(batch, {key: value for key, value in expected.items() if key not in ("row", "label")})
+
+
+def test_pickles_need_no_folder(net, inputs, tmp_path):
+    loaded = mh.MidwayNetwork.from_pretrained(shutil.copytree(inputs / "net", tmp_path / "net"))
+    extract_features(loaded, inputs / "a.mp4", tmp_path / "out", motion=True, **SMALL)
+    data = mh.FeatureDataset(tmp_path / "out")
+    expected = data[0]
+    data, extractor = pickle.loads(pickle.dumps((data, data.extractor)))
+    shutil.rmtree(tmp_path / "out")
+    for extract in (data.extract, extractor):
+        assert_same_item(extract(inputs / "a.mp4"), {**expected})
+
+    extractor.save(tmp_path / "extractor.json")
+    shutil.rmtree(tmp_path / "net")
+    for extract in (data.extract, extractor, mh.FeatureExtractor.load(tmp_path / "extractor.json")):
+        with pytest.raises(ValueError, match="net="):
+            extract(inputs / "a.mp4")
+    with_network = pickle.loads(pickle.dumps(mh.FeatureExtractor.load(tmp_path / "extractor.json", net=net)))
+    assert_same_item(with_network(inputs / "a.mp4"), expected)
+
+
+@pytest.mark.parametrize(
+    ("label", "classes", "expected"),
+    [("2", None, range(3)), ("7", np.array([7, 3]), [7, 3]), ("café", ("café", "b"), ["café", "b"])],
+)
+def test_classes_are_saved(net, inputs, tmp_path, label, classes, expected):
+    extract_features(net, inputs / "a.mp4", tmp_path, **SMALL)
+    table = pd.DataFrame({"path": ["a.mp4"], "label": [label]})
+    mh.FeatureDataset(tmp_path, table=table, classes=classes).extractor.save(tmp_path / "extractor.json")
+    assert mh.FeatureExtractor.load(tmp_path / "extractor.json").classes == expected
+
+
+@pytest.mark.parametrize(("change", "value"), [({"format": 2}, "format 2"), ({"reading": None}, "extractor.json")])
+def test_other_files_are_refused(net, inputs, tmp_path, change, value):
+    extract_features(net, inputs / "a.mp4", tmp_path, **SMALL)
+    file = tmp_path / "extractor.json"
+    mh.FeatureDataset(tmp_path).extractor.save(file)
+    file.write_text(json.dumps(json.loads(file.read_text()) | change))
+    with pytest.raises(ValueError, match=value):
+        mh.FeatureExtractor.load(file)
+    with pytest.raises(ValueError, match=r"config\.json"):
+        mh.FeatureExtractor.load(inputs / "net/config.json")
 
 
 def test_frames_in_memory_take_their_rate(net, inputs, tmp_path):
@@ -66,7 +148,7 @@ def test_frames_in_memory_take_their_rate(net, inputs, tmp_path):
 
 def test_new_video_of_another_rate_is_named(net, inputs, tmp_path):
     extract_features(net, inputs / "a.mp4", tmp_path, motion=True, **SMALL)
-    with pytest.warns(UserWarning, match=r"0\.0333 seconds in frames and 0\.1 in a\.mp4"):
+    with pytest.warns(UserWarning, match=r"0\.0333 seconds in frames and 0\.1 in the dataset"):
         mh.FeatureDataset(tmp_path).extract(inputs / "frames", net=net, frame_rate=30)
 
 

@@ -8,8 +8,9 @@ from pathlib import Path
 from midway_hub._utils.files.listing import is_hidden
 from midway_hub._utils.messages import some_of
 from midway_hub.media import finding
-from midway_hub.media.list_parsing import trimmed_name
-from midway_hub.media.path_lists import existing_path, listed_path
+from midway_hub.media.lists.paths import existing_path, listed_path
+from midway_hub.media.lists.rows import trimmed_name
+from midway_hub.media.splits import split_in_name
 
 USUAL_SUFFIXES = (".mp4", ".avi", ".webm", ".mkv", ".mov")  # tried for a name without an extension
 PROBES = 1000  # names that are looked for in each candidate folder, spread over the list
@@ -38,7 +39,8 @@ def locate_paths(names: Sequence[str], listing: Path, *, is_published: bool) -> 
     paths = [_find(folder, name) for name in names]
     root = None if any(paths) else _find_root(names[:: len(names) // PROBES + 1], listing)
     if root is not None:
-        is_certain = is_published or root.is_relative_to(folder.resolve())
+        is_other_split = len({split_in_name(listing.stem), split_in_name(root.name)} - {""}) > 1
+        is_certain = (is_published or root.is_relative_to(folder.resolve())) and not is_other_split
         logger.log(logging.INFO if is_certain else logging.WARNING, "%s: reading its clips from %s", listing, root)
         return [str(root / (_find(root, name) or listed_path(root, name))) for name in names]
     return [path or listed_path(folder, name) for path, name in zip(paths, names, strict=True)]
@@ -88,6 +90,8 @@ def _find_root(names: Sequence[str], listing: Path) -> Path | None:
     for candidates in (_subfolders(folder), [folder.parent], siblings):
         roots = [*filter(has_clips, candidates)]
         roots = [root for root in roots if root.name == listing.stem] or roots  # train.csv and train/
+        if len(roots) > 1:  # an exact name comes before an added extension
+            roots = [root for root in roots if any(existing_path(root, name) for name in names)] or roots
         if len(roots) > 1:
             raise ValueError(
                 f"the clips of {listing} are in several folders: {some_of([*map(str, roots)])}; move the list into the "
