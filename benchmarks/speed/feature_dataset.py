@@ -31,9 +31,11 @@ from midway_hub._utils import console
 from midway_hub._utils.files.arrays import safetensors_header
 from midway_hub.cli import app
 from midway_hub.inference.core.array_files import read_layout, read_rows
+from midway_hub.media.lists.locations import LOCATION, Location, ReferenceMaker
 
 LENGTH = 8  # frames of a window
 CLASSES = 100
+INTERVALS = 7  # per video
 ROUNDS = 5
 CPU = torch.device("cpu")
 
@@ -69,18 +71,31 @@ def make_collection(source: Path, target: Path, count: int, frames: int | None =
         originals.append((metadata, described, b"".join(array.tobytes() for array in arrays.values())))
 
     rows = ["path,label,split"]
+    make_reference = ReferenceMaker(table_of(target))
     for number, (metadata, described, data) in zip(range(count), cycle(originals), strict=False):
         label, name = f"class{number % CLASSES}", f"{number}.mp4"
-        paths = {"source_name": json.dumps([name]), "listed_path": f"{label}/{name}"}
+        row = make_reference(f"{target.name}/{label}/{name}", "train")
+        location = Location.of_video(target / label / name, depth=2, rows=[row.digest])
+        paths = {"source_name": json.dumps([name]), LOCATION: location.to_json()}
         (target / label).mkdir(parents=True, exist_ok=True)
         (target / label / f"{name}.safetensors").write_bytes(safetensors_header(described, metadata | paths) + data)
-        rows.append(f"{label}/{name},{label},train")
+        rows.append(f"{row.path},{label},train")
     table_of(target).write_text("\n".join(rows), encoding="utf-8")
     return target
 
 
 def table_of(folder: Path) -> Path:
     return folder.with_suffix(".csv")
+
+
+def write_intervals(folder: Path) -> Path:
+    """Write a table with overlapping intervals of each video of a collection. Each contains the video's first frame."""
+    header, *videos = table_of(folder).read_text(encoding="utf-8").splitlines()
+    draw = random.Random(0)
+    rows = [f"{video},0.00,{draw.uniform(0.01, 1):.6f}" for video in videos for _ in range(INTERVALS)]
+    table = folder.with_name("intervals.csv")
+    table.write_text("\n".join([f"{header},time_start,time_end", *rows]), encoding="utf-8")
+    return table
 
 
 def read_windows(read: Callable[[int], object], count: int, windows: int) -> None:
@@ -118,6 +133,7 @@ def seconds_to_open(small: Path, large: Path) -> dict[str, float]:
     cases = {
         "folder": partial(mh.FeatureDataset, small),
         "table": partial(mh.FeatureDataset, small, table=table_of(small), split="train"),
+        "intervals": partial(mh.FeatureDataset, small, table=write_intervals(small), split="train"),
         "large table": partial(mh.FeatureDataset, large, table=table_of(large), split="train"),
     }
     return medians(cases, ROUNDS, CPU, time.process_time)
@@ -185,6 +201,7 @@ def main() -> None:
             "windows/s with patch maps; datasets": windows_per_second(maps, 200),
             "seconds to open 10,000 videos with a table; without": [opening["table"], opening["folder"]],
             "seconds to open 100,000 videos with a table; 10,000": [opening["large table"], opening["table"]],
+            "seconds to open 70,000 intervals of 10,000 videos; those videos": [opening["intervals"], opening["table"]],
             "CPU seconds to start a worker; TensorDataset": seconds_to_start_a_worker(vectors),
         }
         if sys.platform == "linux":
