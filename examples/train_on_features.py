@@ -52,5 +52,8 @@ batches = DataLoader(test, batch_size=32, collate_fn=test.collate)
 correct = torch.cat([model(batch["latents"], batch["mask"]).argmax(1) == batch["label"] for batch in batches])
 print(f"accuracy on {len(test)} other videos: {correct.float().mean():.0%}")
 
-new = train.collate([train.extract("clip.mp4")])
-print("clip.mp4:", train.classes[model(new["latents"], new["mask"]).argmax()])
+train.extractor.save("extractor.json")  # hand this on with the model's weights
+
+extractor = mh.FeatureExtractor.load("extractor.json")  # which needs neither the features nor the table
+new = extractor.collate([extractor("clip.mp4")])
+print("clip.mp4:", extractor.classes[model(new["latents"], new["mask"]).argmax()])

@@ -58,6 +58,7 @@ nav:
       - Results: docs/numbers.md
   - Topics:
       - Inputs and outputs: docs/files.md
+      - Public datasets: docs/public_datasets.md
       - Checkpoints: docs/checkpoints.md
       - Deployment: docs/deployment.md
       - The model: docs/model.md

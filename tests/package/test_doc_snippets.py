@@ -25,6 +25,7 @@ from midway_hub.training.methods import all_methods
 
 WALKTHROUGHS = {"extending.md", "training.md", "finetuning.md", "data.md", "datasets.md"}
 """Pages whose blocks build on each other. On all others, each block must run by itself."""
+OWN_TESTS = {"paper.md", "network.md", "public_datasets.md"}
 SLOW = {"training.md", "finetuning.md", "data.md", "evaluation.md"}
 
 README_SNIPPETS = [block for block in blocks_of(ROOT / "README.md") if block.language == "python"]
@@ -62,7 +63,7 @@ LONG_TRAINING, SHORT_TRAINING = "num_samples=300 * 32", "num_samples=2 * 32"  # 
 def cases():
     for page in PAGES:
         mark = pytest.mark.slow if page.name in SLOW else pytest.mark.whole
-        blocks = [] if page.name in ("paper.md", "network.md") else blocks_of(page)  # these have tests of their own
+        blocks = [] if page.name in OWN_TESTS else blocks_of(page)
         if page.name in WALKTHROUGHS:
             yield pytest.param(blocks, marks=mark, id=page.stem)
             continue
