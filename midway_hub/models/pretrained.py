@@ -398,11 +398,18 @@ class MidwayPreTrainedModel(PreTrainedModel):
         self._choose_attention()
         self._default_processor = stored_processor(None, self.config)
 
+    def set_attn_implementation(self, attn_implementation: str | dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        """Switch the encoders and the dynamics to `"eager"` attention, which has second derivatives, or to `"sdpa"`."""
+        super().set_attn_implementation(attn_implementation, *args, **kwargs)
+        self._choose_attention()
+
     def _choose_attention(self) -> None:
         fused = self.config._attn_implementation != "eager"
         for module in self.modules():
             if hasattr(module, "fused_attn"):
                 module.fused_attn = fused
+            elif not fused and module is not self and isinstance(module, PreTrainedModel):  # an external encoder
+                module.set_attn_implementation("eager")
 
     @torch.no_grad()
     def _init_weights(self, module: nn.Module) -> None:

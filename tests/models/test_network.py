@@ -311,6 +311,28 @@ def test_eager_attention_gives_the_same_numbers(tiny_net):
     close(eager.infer_motion(a, b).predicted[2], tiny_net.infer_motion(a, b).predicted[2])
 
 
+@pytest.mark.parametrize("positions", ["learned", "rope"])
+def test_attention_switches_in_both_directions(positions):
+    net = make_tiny_net(positions=positions)
+    images = frames(1, 3, 32, 48).requires_grad_()
+
+    def run():
+        return net.encoder("student")(images).square().sum() + net.infer_motion(images, -images).predicted[2].sum()
+
+    def differentiate_twice():
+        (gradient,) = torch.autograd.grad(run(), images, create_graph=True)
+        gradient.square().sum().backward()
+
+    fused = run()
+    net.set_attn_implementation("eager")
+    close(run(), fused, rtol=1e-4, atol=1e-4)
+    differentiate_twice()
+
+    net.set_attn_implementation("sdpa")
+    with pytest.raises(RuntimeError, match="scaled_dot_product"):
+        differentiate_twice()
+
+
 def test_gradient_checkpointing_gives_the_same_gradients(tiny_net):
     def gradients(net):
         motion = net.infer_motion(frames(1, 3, 32, 32), frames(1, 3, 32, 32, seed=2))

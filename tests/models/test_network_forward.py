@@ -81,6 +81,16 @@ def test_eager_attention_reaches_a_downloaded_encoder(name):
     assert not any(block.attn.fused_attn for block in net.encoder().blocks)
 
 
+def test_attention_of_an_external_encoder_switches(tmp_path):
+    sizes = {"hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2, "patch_size": 16, "image_size": 32}
+    transformers.Dinov2Model(transformers.Dinov2Config(**sizes)).save_pretrained(tmp_path)
+    net = MidwayNetwork.from_pretrained(f"transformers:{tmp_path}", attn_implementation="eager")
+    assert net.encoder().module.config._attn_implementation == "eager"
+    for implementation in ("sdpa", "eager"):
+        net.set_attn_implementation(implementation)
+        assert net.encoder().module.config._attn_implementation == implementation
+
+
 @torch.no_grad()
 def test_external_encoder_gives_its_own_states(tmp_path):
     sizes = {"hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2, "patch_size": 16, "image_size": 32}

@@ -1,11 +1,11 @@
 """A decoder of one frame given another, as CroCo v2 pretrains it. A DPT head can read it instead of the dynamics."""
 
 import torch
-import torch.nn.functional as F
 from timm.layers.mlp import Mlp
 from torch import Tensor, nn
 
 from midway_hub.models.config import MidwayConfig, PairDecoderConfig
+from midway_hub.models.layers.attention import attend
 from midway_hub.models.layers.initialisation import SelfInitialising
 from midway_hub.models.layers.products import fast_products
 from midway_hub.models.layers.rope import RopeAttention, grid_places, rotated, rotation
@@ -36,8 +36,7 @@ class CrossDecoderBlock(nn.Module):
             made.unflatten(2, (self.heads, -1)).transpose(1, 2)
             for made in (self.query(x), self.key(memory), self.value(memory))
         )
-        found = F.scaled_dot_product_attention(rotated(query, angles), rotated(key, memory_angles), value)
-        return self.proj(found.transpose(1, 2).flatten(2))
+        return self.proj(attend(rotated(query, angles), rotated(key, memory_angles), value, fused=self.attn.fused_attn))
 
 
 class PairDecoder(SelfInitialising):

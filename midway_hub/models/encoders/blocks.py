@@ -2,12 +2,12 @@
 
 from functools import partial
 
-import torch.nn.functional as F
 from timm.models.vision_transformer import Block
 from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 from transformers.modeling_layers import GradientCheckpointingLayer
 
+from midway_hub.models.layers.attention import attend
 from midway_hub.models.layers.rope import RopeBlock, rotated
 
 DEFAULT_CHECKPOINT = staticmethod(partial(checkpoint, use_reentrant=False))  # for timm's switch, which names none
@@ -39,7 +39,7 @@ def _update_cls(block: Block, x: Tensor, angles: Tensor | None) -> Tensor:
     queries, keys, values = (each.transpose(1, 2) for each in heads.unbind(2))
     if angles is not None:
         keys = rotated(keys, angles)
-    attended = F.scaled_dot_product_attention(queries[:, :, :1], keys, values).transpose(1, 2).flatten(2)
+    attended = attend(queries[:, :, :1], keys, values, fused=block.attn.fused_attn)
 
     cls = x[:, :1] + block.drop_path1(block.ls1(block.attn.proj(attended)))
     return cls + block.drop_path2(block.ls2(block.mlp(block.norm2(cls))))

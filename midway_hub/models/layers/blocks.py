@@ -3,12 +3,12 @@
 from functools import partial
 
 import torch
-import torch.nn.functional as F
 from timm.layers.attention import Attention
 from timm.layers.mlp import Mlp
 from timm.models.vision_transformer import Block
 from torch import Tensor, nn
 
+from midway_hub.models.layers.attention import attend
 from midway_hub.models.layers.products import linear_gelu
 
 DynamicsNorm = partial(nn.LayerNorm, eps=1e-5)
@@ -51,11 +51,7 @@ class CrossAttention(nn.Module):
             tokens.unflatten(2, (self.num_heads, -1)).transpose(1, 2)
             for tokens in (self.projq(x), self.projk(memory), self.projv(memory))
         )
-        if self.fused_attn:
-            attended = F.scaled_dot_product_attention(q, k, v)
-        else:
-            attended = (q @ k.transpose(-2, -1) * q.shape[-1] ** -0.5).softmax(dim=-1) @ v
-        return self.proj(attended.transpose(1, 2).flatten(2))
+        return self.proj(attend(q, k, v, fused=self.fused_attn))
 
 
 class CrossBlock(nn.Module):

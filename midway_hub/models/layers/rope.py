@@ -3,10 +3,11 @@
 from typing import Any
 
 import torch
-import torch.nn.functional as F
 from timm.layers.attention import Attention
 from timm.models.vision_transformer import Block
 from torch import Tensor
+
+from midway_hub.models.layers.attention import attend
 
 BASE = 100.0  # of the geometric series of frequencies
 
@@ -47,8 +48,7 @@ class RopeAttention(Attention):
         """Map tokens (B, L, dim) to (B, L, dim), given angles as for `rotated`."""
         # Splitting before transposing saves the backward pass a copy
         q, k, v = (heads.transpose(1, 2) for heads in self.qkv(x).unflatten(-1, (3, self.num_heads, -1)).unbind(2))
-        attended = F.scaled_dot_product_attention(rotated(q, angles), rotated(k, angles), v)
-        return self.proj(attended.transpose(1, 2).flatten(2))
+        return self.proj(attend(rotated(q, angles), rotated(k, angles), v, fused=self.fused_attn))
 
 
 class RopeBlock(Block):
