@@ -8,6 +8,7 @@ from midway_hub.export.operations import ReplacedOperations
 from midway_hub.inference.flow.function import FlowInput, restore_flow
 from midway_hub.inference.masks.per_frame import SegmentOptions, segmentation_sizes, slide_for
 from midway_hub.media.clip import size_of
+from midway_hub.models.heads.staleness import refuse_stale_head
 from midway_hub.models.layers.windows import Size, round_up
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing.geometry import place, to_model
@@ -40,6 +41,7 @@ class PartOfNetwork(nn.Module):
             raise ValueError(f"part must be one of {', '.join(PARTS)}, got {part!r}")
         if part in ("flow", "segmentation"):
             net.require_head(part)
+            refuse_stale_head(net, part)
         if part == "motion" and not net.config.dynamics:
             raise ValueError("this checkpoint is an encoder without dynamics, so the motion part cannot be exported")
         self.net = net

@@ -641,7 +641,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         part: the teacher becomes the one encoder of both frames.
 
         A warning names the heads that were trained on the present features. If such a head takes part in no training
-        step, it is refused after the network is saved and loaded.
+        step, the tasks refuse it. This network's own methods refuse it after saving and loading.
 
         Saving and loading keeps which weights are trainable. In a network that is built from the configuration alone,
         all blocks are trainable.

@@ -36,6 +36,7 @@ from midway_hub.media.own_outputs import FIT_PREVIEW, FIT_RECORD
 from midway_hub.media.video.images import FOLDER_FPS
 from midway_hub.media.video.writer import SQUARE, write_video
 from midway_hub.migrations.motion_field import has_volume, restart_fit, with_stored_defaults
+from midway_hub.models.heads.staleness import refuse_stale_head
 from midway_hub.models.layers.flow import resized
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing.validation import need_finite
@@ -144,6 +145,7 @@ def fit_frames(
     _check_count(len(frames))
     if isinstance(flow, MidwayNetwork):
         flow.require_head("flow")
+        refuse_stale_head(flow, "flow")
     folder = Path(out)
     need_folder(folder)
 

@@ -19,6 +19,7 @@ from midway_hub._utils.files.listing import files_below
 from midway_hub._utils.warnings import warn_user
 from midway_hub.inference.core.model_cache import ModelCache, warn_caller
 from midway_hub.inference.core.stored_models import StoredModel
+from midway_hub.models.heads.staleness import refuse_stale_head
 from midway_hub.models.running.devices import choose_device
 from midway_hub.models.running.flow_baselines import FlowPeer, is_peer, make_peer
 from midway_hub.models.running.pixel_flow import PixelFlow, pixel_flow
@@ -182,6 +183,7 @@ def get_estimator(
     if not is_baseline:
         named = cast(Model, default if model is None else model)
         net, name = get_model(named, device, dtype=dtype, offline=offline, precision_for="flow")
+        refuse_stale_head(net, "flow")
         return prepared_for("flow", net, name)
     if dtype not in (None, "float32", torch.float32):
         raise ValueError(f"dtype={dtype!r} applies only to Midway checkpoints, not to baselines; leave it out")

@@ -16,6 +16,7 @@ from midway_hub.inference.masks.per_frame import restore_labels
 from midway_hub.media.bars import NO_BARS, Bars, next_bars
 from midway_hub.media.frames import load_stream_frame
 from midway_hub.media.video.depth import StreamScale
+from midway_hub.models.heads.staleness import refuse_stale_head
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.outputs import Features, Motion
 from midway_hub.models.processing import Geometry, MidwayImageProcessor
@@ -181,8 +182,10 @@ class MotionStream:
         if net.training:
             raise ValueError("the network is in training mode, where results are random; call net.eval() first")
         if flow:
+            refuse_stale_head(net, "flow")
             net = with_default_head(net, "flow")
         if segmentation:
+            refuse_stale_head(net, "segmentation")
             net = with_default_head(net, "segmentation")
             net.require_head("segmentation")
         self.net = net

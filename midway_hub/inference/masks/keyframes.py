@@ -34,6 +34,7 @@ from midway_hub.inference.masks.spacing import keyframe_interval
 from midway_hub.media.clip import Frame, size_of
 from midway_hub.media.edits import Opening
 from midway_hub.media.inputs import open_clip
+from midway_hub.models.heads.staleness import refuse_stale_head
 from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.flow import constant, inverted, resize_flow, resized, warp
 from midway_hub.models.network import MidwayNetwork
@@ -87,6 +88,7 @@ class Segmenter:
 
     def __init__(self, net: MidwayNetwork, options: SegmentOptions, batcher: Batcher) -> None:
         net.require_head("segmentation")
+        refuse_stale_head(net, "segmentation")
         self.classes = net.segmentation_head.config.class_set(options.classes)
         self._net = net
         self._options = options

@@ -34,6 +34,7 @@ from midway_hub.media.bars import uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.edits import first_full_frame
 from midway_hub.media.inputs import open_clip
+from midway_hub.models.heads.staleness import refuse_stale_head
 from midway_hub.models.motion_segmenter import MotionSegmenter
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.running.auxiliary import auxiliary_of
@@ -208,6 +209,8 @@ class SectionSegmentation(MotionSegmentation):
         options: MovingOptions,
         progress: Progress = no_progress,
     ) -> None:
+        if options.method != "background":  # the only method that runs no head
+            refuse_stale_head(net, "segmentation")
         self._estimator = estimator
         self._clip = clip
         self._size = clip.size

@@ -7,7 +7,7 @@ from typing import Any, Self
 import torch
 from torch import Tensor, nn
 
-from midway_hub.models.layers.sampling import differs_from_sample, sample_weights
+from midway_hub.models.layers.sampling import differs_from_sample, is_rounding_of, is_sharded, sample_weights
 
 
 class IncompatibleHeadError(ValueError):
@@ -46,15 +46,13 @@ class HeadHistory:
 
         `was_unfrozen` says whether `unfreeze_encoder` was called.
         """
-        is_sharded = any(
-            type(parameter) is not nn.Parameter for parameter in (*encoder.parameters(), *head.parameters())
-        )
-        if self.had_gradient or is_sharded or differs_from_sample(head, self.head):
+        if self.had_gradient or is_sharded(encoder) or is_sharded(head) or differs_from_sample(head, self.head):
             return False
+        if self.was_stale or _was_trained(_body(encoder, only_vectors=True), self.vectors):
+            return True
         body = _body(encoder)
-        if was_unfrozen or any(parameter.requires_grad for parameter in body.parameters()):
-            return self.was_stale or differs_from_sample(body, self.encoder)
-        return self.was_stale or differs_from_sample(_body(encoder, only_vectors=True), self.vectors)
+        is_trainable = was_unfrozen or any(parameter.requires_grad for parameter in body.parameters())
+        return is_trainable and _was_trained(body, self.encoder)
 
 
 def start_histories(net: Any, stale: Container[str]) -> dict[str, HeadHistory]:
@@ -75,13 +73,31 @@ def watch_head(net: Any, task: str, output: Tensor) -> None:
 
 def stale_heads(net: Any) -> list[str]:
     """Return the tasks whose heads read features that a model's encoder no longer computes."""
-    return [
-        task
-        for task, head in getattr(net, "heads", {}).items()
-        if task in net.head_histories
+    return [task for task in getattr(net, "heads", {}) if _is_stale(net, task)]
+
+
+def refuse_stale_head(net: Any, task: str) -> None:
+    """Raise an IncompatibleHeadError if the model has a head for a task, and that head was left behind.
+
+    It reads weights from the device, so call it once per task, and not per frame or training step.
+    """
+    if task in getattr(net, "heads", {}) and _is_stale(net, task):
+        raise stale_head_error(task, "this network")
+
+
+def _is_stale(net: Any, task: str) -> bool:
+    head = net.heads[task]
+    return (
+        task in net.head_histories
         and head.reads_learned_features()
         and net.head_histories[task].is_stale(net.encoder(), head, was_unfrozen=net.config.encoder_unfrozen)
-    ]
+    )
+
+
+def _was_trained(weights: nn.Module, sample: Tensor) -> bool:
+    """Return whether weights differ from their sample; False if an adapter has added weights since."""
+    present = sample_weights(weights)
+    return present.shape == sample.shape and not is_rounding_of(present, sample)
 
 
 def _body(encoder: nn.Module, *, only_vectors: bool = False) -> nn.Module:

@@ -4,6 +4,7 @@ import torch
 from torch import Tensor, nn
 
 PRECISIONS = (torch.float32, torch.float16, torch.bfloat16)  # rounding weights to one of these does not change them
+ROUNDING = 1e-3  # relative error that a moving average of equal weights accumulates in float32, at most
 
 
 @torch.no_grad()
@@ -16,8 +17,18 @@ def sample_weights(module: nn.Module, count: int = 16) -> Tensor:
     return torch.cat([sample.to(samples[0].device) for sample in samples]).float().cpu()
 
 
+def is_sharded(module: nn.Module) -> bool:
+    """Return whether a module has parameters that one process cannot sample alone, as under FSDP."""
+    return any(type(parameter) is not nn.Parameter for parameter in module.parameters())
+
+
 def differs_from_sample(module: nn.Module, sample: Tensor) -> bool:
-    """Return whether a module's weights differ from an earlier `sample_weights` by more than their precision."""
+    """Return whether a module's weights differ from an earlier `sample_weights` by more than rounding."""
     present = sample_weights(module)
+    return present.shape != sample.shape or not is_rounding_of(present, sample)
+
+
+def is_rounding_of(present: Tensor, sample: Tensor) -> bool:
+    """Return whether only rounding separates a sample from an earlier one of the same length."""
     roundings = (sample.to(first).to(second).float() for first in PRECISIONS for second in PRECISIONS)
-    return not any(torch.equal(present, rounded) for rounded in roundings)
+    return any(torch.allclose(present, rounded, rtol=ROUNDING, atol=0) for rounded in roundings)

@@ -17,7 +17,7 @@ from midway_hub.hub.weight_files import (
     WEIGHTS,
 )
 from midway_hub.models.heads.base import build_head
-from midway_hub.models.heads.staleness import stale_head_error, stale_heads
+from midway_hub.models.heads.staleness import refuse_stale_head
 from midway_hub.models.layers.sampling import sample_weights
 from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.models.running.auxiliary import auxiliary_of
@@ -72,8 +72,7 @@ def write_head(net: Any, task: str, directory: Path) -> None:
             f"this network has no head for task {task!r}; available heads: {', '.join(net.heads) or 'none'}"
         )
     check_head_folder(directory)
-    if task in stale_heads(net):
-        raise stale_head_error(task, "this network")
+    refuse_stale_head(net, task)
     head = unwrapped(net.require_head(task))
     with torch.device("meta"):
         rebuilt = build_head(task, getattr(net.config, f"{task}_head"), net.config.feature_info)

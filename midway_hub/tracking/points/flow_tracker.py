@@ -23,6 +23,7 @@ from midway_hub.media.clip import Frame, FrameOrigin, Pixels, size_of
 from midway_hub.media.transitions import TransitionFinder
 from midway_hub.models.heads.base import head_config
 from midway_hub.models.heads.flow import FlowHead
+from midway_hub.models.heads.staleness import refuse_stale_head
 from midway_hub.models.layers.modes import full_precision
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing import IMAGENET, load_frame
@@ -185,6 +186,7 @@ class FlowTracker:
         self.encoder = pretrained_encoder(net) if encoder is None else encoder
 
         flow_net = flow_network(net, keyframes)
+        refuse_stale_head(flow_net, "flow")
         head = self._head = flow_net.flow_head
         self.interval = 1 if self.encoder is None or head.layers else keyframes or KEYFRAME_INTERVAL
         reads_any_tokens = bool(head.layers) and head.takes_resized_tokens and head.pairs_are_independent()
