@@ -19,6 +19,7 @@ from midway_hub._utils.messages import some_of
 logger = logging.getLogger("midway_hub")
 
 BACKUP_SUFFIX = ".replaced"  # of a folder with earlier versions of outputs, which are not inputs
+MAX_ANNOUNCED = 10  # files that a block names as it moves them; it sums up the others at its end
 
 _folders_lock = threading.Lock()  # so that no thread removes an empty folder to which another is moving a file
 
@@ -27,7 +28,8 @@ class Backup:
     """Keeps the files that a `with` block replaces: `out/a.npy` moves to `out.replaced/1/a.npy`.
 
     A later version of the same file gets the next number. When the block ends, a file that was not written again moves
-    back, and one that equals its replacement is deleted. A warning says where the others are.
+    back, and one that equals its replacement is deleted. A warning says where a file is as soon as it is moved, since
+    a process that is killed never reaches the end of the block.
 
     Args:
         output: The output folder or file. The backups are beside it, so that its listing does not change. If that
@@ -39,13 +41,15 @@ class Backup:
         self._output = output
         self.overwrite = overwrite
         self._moved: dict[Path, Path] = {}
+        self._is_entered = False
 
     def __enter__(self) -> Self:
+        self._is_entered = True
         return self
 
     def __exit__(self, *error: object) -> None:
         kept = []
-        for file, backup in self._moved.items():
+        for index, (file, backup) in enumerate(self._moved.items()):
             with suppress(OSError):
                 if not os.path.lexists(file):
                     _move(backup, file)
@@ -53,7 +57,8 @@ class Backup:
                     with _folders_lock:
                         delete_files(self._place_of(file)[0], [backup])
                     continue
-            kept.append(f"{file} to {backup}")
+            if index >= MAX_ANNOUNCED:
+                kept.append(f"{file} to {backup}")
         if kept:
             logger.warning("moved %s before writing it again", some_of(kept, 3))
 
@@ -78,6 +83,8 @@ class Backup:
                 backup.parent.mkdir(parents=True, exist_ok=True)
                 _move(file, backup)
             self._moved[file] = backup
+            if self._is_entered and len(self._moved) <= MAX_ANNOUNCED:
+                logger.warning("moved %s to %s, where it stays if a different file takes its place", file, backup)
         except OSError as error:
             if file.exists():  # otherwise another process has just moved it
                 raise FileExistsError(

@@ -172,9 +172,11 @@ def with_images(
     with no_empty_folder(folder), Backup(folder) as backup:
         folder.mkdir(exist_ok=True)
         for result, file in zip(results, files, strict=True):
-            backup.move(file)
+            jpeg = _as_jpeg(result.frame)
+            if file.is_file() and file.read_bytes() != jpeg:
+                backup.move(file)
             with whole_file(file) as partial:
-                partial.write_bytes(_as_jpeg(result.frame))
+                partial.write_bytes(jpeg)
             yield result
 
 

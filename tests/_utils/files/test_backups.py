@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from midway_hub._utils.files.backups import Backup
+from midway_hub._utils.files.backups import MAX_ANNOUNCED, Backup
 
 
 def replace(output, file):
@@ -51,3 +51,16 @@ def test_file_that_is_not_written_again_moves_back(tmp_path, monkeypatch):
         backup.move(file)
         assert corrected(tmp_path) == [".replaced/1/0.png"]
     assert [*tmp_path.iterdir()] == [file]
+
+
+def test_many_files_are_announced_and_then_summed_up(tmp_path, caplog):
+    files = [tmp_path / "out" / f"{number}.png" for number in range(MAX_ANNOUNCED + 5)]
+    files[0].parent.mkdir()
+    with Backup(tmp_path / "out") as backup:
+        for file in files:
+            file.write_text("corrected")
+            backup.move(file)
+            file.write_text("new")
+        assert len(caplog.records) == MAX_ANNOUNCED
+    assert len(caplog.records) == MAX_ANNOUNCED + 1
+    assert str(files[MAX_ANNOUNCED]) in caplog.messages[-1]

@@ -27,6 +27,12 @@ def test_user_file_is_moved_aside(caplog):
     assert "out.csv.replaced" in caplog.text
 
 
+def test_move_is_announced_before_the_work(caplog):
+    Path("out.csv").write_text("the user's")
+    with keeping_user_files(Path("out.csv")):
+        assert str(Path("out.csv.replaced/1/out.csv")) in caplog.text
+
+
 def test_reruns_leave_no_copies():
     for text in ("first", "second", "third"):
         write(text)
