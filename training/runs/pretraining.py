@@ -287,8 +287,10 @@ class Pretraining(TrainingRun[RunConfig]):
         review = self.monitor.review(self.run_length.steps, metrics)
         probe_rose = any(finding.is_gain for finding in findings)  # then the features have not collapsed
         failures = [kind for kind in review.warnings if not (kind == "collapse" and probe_rose)]
-        is_gain = shows_learning(metrics, initial) if ERROR in initial else None
-        return [*findings, Finding(review.summary, is_gain, failures)]
+        if ERROR not in initial or ERROR not in metrics:
+            return [*findings, Finding(review.summary, failures=failures)]
+        change = f"the prediction error relative to copying went from {initial[ERROR]:.3f} to {metrics[ERROR]:.3f}"
+        return [*findings, Finding(review.summary, shows_learning(metrics, initial), change, failures)]
 
     def learned(self) -> str:
         fallback = None if SPREAD in self._last_validation() else self._describe_scenes()

@@ -168,8 +168,11 @@ class TrainingRun[C: Configuration](Run):
         """Return the logged measurements of a finished run."""
         findings = []
         for monitor, metrics in self._last_scores():
-            is_gain = monitor.shows_gain(metrics) if monitor.has_initial_value() else None
-            findings.append(Finding(monitor.review(self.run_length.steps, metrics).summary, is_gain))
+            summary = monitor.review(self.run_length.steps, metrics).summary
+            if monitor.has_initial_value():
+                findings.append(Finding(summary, monitor.shows_gain(metrics), monitor.describe_change(metrics)))
+            else:
+                findings.append(Finding(summary))
 
         is_outdated = any(isinstance(probe, ScoreMonitor) and probe.has_new_data() for probe in self.probes)
         metrics = {} if is_outdated else last_values(self.directory, "evaluation/")

@@ -81,6 +81,10 @@ class ScoreMonitor:
         """Return whether the score was measured before training, on the same data."""
         return not math.isnan(self._initial_value())
 
+    def describe_change(self, metrics: Mapping[str, float]) -> str:
+        """Return the score before training and the one among the probe's metrics, in words."""
+        return f"the {self.score.label} went from {self._initial_value():#.3g} to {metrics[self.score.key]:#.3g}"
+
     def shows_gain(self, metrics: Mapping[str, float]) -> bool:
         """Return whether the score among the probe's metrics is clearly better than before training."""
         return self.score.is_gain(self._initial_value(), metrics.get(self.score.key, math.nan))

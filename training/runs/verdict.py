@@ -21,12 +21,14 @@ class Finding:
 
     Attributes:
         summary: It, in one line.
-        is_gain: Whether it is clearly better than before training; None if it was not measured then.
+        is_gain: Whether it counts as better than before training; None if it was not measured then.
+        change: Its score before and after training, in words; empty if `is_gain` is None.
         failures: The ways in which it shows the run to have failed, such as `collapse`.
     """
 
     summary: str
     is_gain: bool | None = None
+    change: str = ""
     failures: Sequence[str] = ()
 
     def __str__(self) -> str:
@@ -47,20 +49,20 @@ def judge(findings: Sequence[Finding], *, steps: int, warmup_steps: int, peak_lr
     if failures := [failure for finding in findings for failure in finding.failures]:
         return Verdict("FAILED", f"it ended with a warning of {' and '.join(failures)}", lines)
 
-    gains = [finding.is_gain for finding in findings if finding.is_gain is not None]
+    gains = [finding.change for finding in findings if finding.is_gain]
     is_short = steps < max(WARMUP_MULTIPLE * warmup_steps, MIN_JUDGED_STEPS)
-    if any(gains) and peak_lr * steps >= MIN_TOTAL_LEARNING_RATE:
+    if gains and peak_lr * steps >= MIN_TOTAL_LEARNING_RATE:
         caveat = ", although the run is too short to judge it fully" if is_short else ""
-        return Verdict("learned", f"a score is clearly better than before training{caveat}", lines)
+        return Verdict("learned", " and ".join(gains) + caveat, lines)
     if is_short:
         reason = (
             f"it ended at step {steps:,}, during or soon after the warm-up, when scores may still be worse than at "
             "the start; train for more steps"
         )
         return Verdict("too short to judge", reason, lines)
-    if any(gains):
+    if gains:
         reason = "the learning rate was near zero, so the gain comes from running statistics"
         return Verdict("no clear gain", reason, lines)
-    if gains:
-        return Verdict("no clear gain", "its scores are not clearly better than before training", lines)
+    if changes := [finding.change for finding in findings if finding.is_gain is not None]:
+        return Verdict("no clear gain", " and ".join(changes), lines)
     return Verdict("not measured", f"no score can be compared with one before training; {advice}", lines)

@@ -12,10 +12,11 @@ from training_runs import SHALLOW, command, without_plots
 from midway_hub._utils.plugins import VARIABLE
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.engine.run_directory import RunRecord
+from midway_hub.training.evaluation.probes.learning import ERROR, SPREAD, TRANSFER
 from midway_hub.training.methods import extra_losses, register_loss
 from midway_hub.training.report.record import PROBE_MIOU, read_run
 from midway_hub.training.runs.pretraining import Pretraining
-from midway_hub.training.runs.validation import LabelProbe
+from midway_hub.training.runs.validation import LabelProbe, Validation
 
 SCENES = "data.world={size: [48, 64], textures: {tiles: 4, tile_size: 64}}"
 QUICK = ("steps=2", "data.workers=0", "data.visits_per_step=2", "data.pairs_per_visit=1", SCENES, *SHALLOW)
@@ -116,6 +117,17 @@ def test_loss_without_gradient_is_named(caplog, detached_steps, expected):
 
 
 @pytest.mark.whole
+def test_small_gain_is_given_in_figures(monkeypatch):
+    errors = iter([0.924, 0.912])
+    monkeypatch.setattr(Validation, "__call__", lambda *_: {ERROR: next(errors), SPREAD: 0.5, TRANSFER: 0.3})
+    monkeypatch.setattr("midway_hub.training.runs.verdict.MIN_TOTAL_LEARNING_RATE", 0)
+    reason = finished("validation.every_steps=2", recipe="smoke").judge().reason
+    assert "0.924" in reason
+    assert "0.912" in reason
+    assert "clearly" not in reason
+
+
+@pytest.mark.whole
 def test_short_run_is_called_short():
     code, out, err = command("pretrain", "small/dino", *QUICK, "-o", "run")
     assert code == 0, err
@@ -143,5 +155,7 @@ def test_verdict_of_a_long_run(monkeypatch, scores, outcome):
     monkeypatch.setattr(LabelProbe, "__call__", lambda *_: {"miou": next(remaining)})
     monkeypatch.setattr("midway_hub.training.runs.verdict.MIN_JUDGED_STEPS", 2)
     labels = ["validation.labels=scenes"] if scores else []
-    assert finished("method.warmup_epochs=0", "method.base_lr=0.1", *labels).judge().outcome == outcome
+    verdict = finished("method.warmup_epochs=0", "method.base_lr=0.1", *labels).judge()
+    assert verdict.outcome == outcome
+    assert all(f"{score:.1f}" in verdict.reason for score in scores)
     assert f"{outcome}:" in report_header()
