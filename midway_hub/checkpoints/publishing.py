@@ -17,7 +17,7 @@ from midway_hub.hub.credits import origins_of, write_credits
 from midway_hub.hub.errors import NOT_DOWNLOADED
 from midway_hub.hub.weight_files import CARD, CREDITS, HEADS
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.storage.cards import card_of
+from midway_hub.models.storage.cards import card_of, licence_of
 from midway_hub.models.storage.resolving import resolve, resolve_heads
 from midway_hub.models.storage.upload import checkpoint_files, commit_operations, hub_client, name_repository
 from midway_hub.registry import COMPLETED, PREDECESSORS, TOYS, RegisteredName, get_entry, own_models
@@ -122,7 +122,7 @@ def _registered_files(name: str, card: str, folder: Path, cache_dir: str | Path 
         return {}
 
     (folder / CARD).write_bytes(card.encode())
-    write_credits(folder, origins_of(resolved))
+    write_credits(folder, origins_of(resolved), licence=licence_of(resolved))
     files = {**checkpoint_files(resolved.directory), CARD: folder / CARD, CREDITS: folder / CREDITS}
     return files if heads is None else {**files, HEADS: heads}
 

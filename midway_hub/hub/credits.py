@@ -1,7 +1,7 @@
 """Licences and credit for the weights that a checkpoint contains or was derived from.
 
 A loaded network keeps them as `origins` and saves them in `credits.json`, so that its card can always give the credit
-that a licence such as CC-BY requires.
+that a licence such as CC-BY requires. Derived weights have no licence until their owner chooses one.
 """
 
 import os
@@ -22,8 +22,6 @@ from midway_hub.hub.repository import Repository
 from midway_hub.hub.sources import Resolved, locate
 from midway_hub.hub.weight_files import CARD, CONVERSION, CREDITS
 from midway_hub.registry import ENCODERS, RegistryEntry, get_entry, is_encoder, of_file, of_repository
-
-OUR_LICENCE = "apache-2.0"
 
 
 @dataclass(frozen=True)
@@ -57,17 +55,23 @@ def encoder_origin(source: str) -> Origin:
     return ENCODER_ORIGINS.get(ENCODERS.get(source, source), Origin(without_folders(source)))
 
 
-def origin_of(name_or_path: str | os.PathLike[str], *, revision: str | None = None) -> Origin:
-    """Return the origin of a checkpoint: the registered checkpoint that it derives from, or else itself."""
+def find_origins(name_or_path: str | os.PathLike[str], *, revision: str | None = None) -> tuple[Origin, ...]:
+    """List the origins of a checkpoint or head without downloading its weights.
+
+    The first is the registered checkpoint that it derives from, or else itself.
+    """
     if is_encoder(name_or_path):
-        return encoder_origin(str(name_or_path))
+        return (encoder_origin(str(name_or_path)),)
     source = locate(name_or_path, revision)
     if isinstance(source, RegistryEntry):
-        return registered_origin(source.name)
+        return _registered_origins(source)
     if isinstance(source, Repository):
-        return origin_of_repository(source)
+        credited: tuple[Origin, ...] = ()
+        with suppress(WeightsError):  # it has no such file, or the Hub is unreachable
+            credited = read_credits(source.fetch(CREDITS).parent)
+        return merged([origin_of_repository(source)], credited)
     folder = source if source.is_dir() else source.parent
-    return next(iter(_folder_origins(folder, source.name)), Origin(source.name))
+    return _folder_origins(folder, source.name) or (Origin(source.name),)
 
 
 def origin_of_repository(repository: Repository) -> Origin:
@@ -90,8 +94,11 @@ def origins_of(files: Resolved) -> tuple[Origin, ...]:
         return _folder_origins(files.directory, Path(files.name).name)
     if files.kind == "Hub repo":
         return _folder_origins(files.directory, files.name, repo_id=files.name)
+    return _registered_origins(get_entry(files.name))
 
-    entry = get_entry(files.name)
+
+def _registered_origins(entry: RegistryEntry) -> tuple[Origin, ...]:
+    """List a registered checkpoint, and those of its parts that need a credit of their own."""
     own = registered_origin(entry.name)
     parts = map(registered_origin, [entry.base, *(str(head.name) for head in entry.heads)] if entry.base else [])
     return merged([own], (part for part in parts if (part.citation, part.licence) != (own.citation, own.licence)))
@@ -99,7 +106,7 @@ def origins_of(files: Resolved) -> tuple[Origin, ...]:
 
 def _folder_origins(folder: Path, name: str, *, repo_id: str | None = None) -> tuple[Origin, ...]:
     """List the licensed weights that a folder names: in its conversion record, its card and its credits."""
-    released = of_file(str(read_note(folder / CONVERSION).get("source", {}).get("file")))
+    released = _converted_release(folder)
     recorded = merged([registered_origin(released)] if released else [], read_credits(folder))
 
     # A card that merely repeats a recorded licence adds nobody to credit, unless its repository does.
@@ -115,15 +122,26 @@ def merged(*groups: Iterable[Origin]) -> tuple[Origin, ...]:
     return tuple(dict.fromkeys(origin for group in groups for origin in group))
 
 
-def licence_of(origins: Sequence[Origin]) -> str | None:
-    """Return the licence for the header of a card: the first that is not this package's own, if there is one."""
-    licences = [origin.licence.lower() for origin in origins if origin.licence]
-    return min(licences, key=lambda licence: licence == OUR_LICENCE, default=None)
+def recorded_licence(folder: Path) -> str | None:
+    """Return the licence of a folder's weights if they are a licensed checkpoint's, converted or saved unchanged."""
+    released = _converted_release(folder)
+    licence = read_note(folder / CREDITS).get("licence", released and get_entry(released).licence.lower())
+    return licence if isinstance(licence, str) else None
+
+
+def stated_licence(card: Path) -> str | None:
+    """Return the licence in the header of a model card, if there is one."""
+    licence = _card_header(card).get("license")
+    return licence if isinstance(licence, str) else None
 
 
 def read_credits(folder: Path) -> tuple[Origin, ...]:
-    """Read the origins that were saved in a folder; damaged entries are left out."""
-    entries = read_note(folder / CREDITS).get("origins")
+    """Read the origins that were saved in a folder."""
+    return parse_origins(read_note(folder / CREDITS).get("origins"))
+
+
+def parse_origins(entries: object) -> tuple[Origin, ...]:
+    """Return the origins in a JSON list; damaged entries are left out."""
     origins = []
     for entry in entries if isinstance(entries, list) else ():
         values: Any = {field.name: entry.get(field.name) for field in fields(Origin)} if isinstance(entry, dict) else {}
@@ -132,22 +150,28 @@ def read_credits(folder: Path) -> tuple[Origin, ...]:
     return tuple(origins)
 
 
-def write_credits(folder: Path, origins: Sequence[Origin]) -> None:
-    """Save origins in a folder, replacing those of the weights that were there before."""
+def write_credits(folder: Path, origins: Sequence[Origin], *, licence: str | None = None) -> None:
+    """Save the origins and the licence of a folder's weights, replacing those of the weights that were there before."""
     if origins:
-        write_json(folder / CREDITS, {"origins": [asdict(origin) for origin in origins]})
+        write_json(folder / CREDITS, {"origins": [asdict(origin) for origin in origins], "licence": licence})
     else:
         (folder / CREDITS).unlink(missing_ok=True)
 
 
-def _origin_from_card(card: Path, name: str, repo_id: str | None) -> Origin:
-    header = {}
-    with suppress(OSError, ValueError, YAMLError):  # a missing or broken card must not prevent loading the weights
-        header = (card.is_file() and metadata_load(card)) or {}
+def _converted_release(folder: Path) -> str | None:
+    """Return the name of the registered checkpoint whose released file a folder was converted from, if any."""
+    return of_file(str(read_note(folder / CONVERSION).get("source", {}).get("file")))
 
-    bases = header.get("base_model")
+
+def _card_header(card: Path) -> dict[str, Any]:
+    with suppress(OSError, ValueError, YAMLError):  # a missing or broken card must not prevent loading the weights
+        return metadata_load(card) or {}
+    return {}
+
+
+def _origin_from_card(card: Path, name: str, repo_id: str | None) -> Origin:
+    bases = _card_header(card).get("base_model")
     for base in bases if isinstance(bases, list) else [bases]:
         for known in of_repository(str(base)):
             return replace(registered_origin(known), name=str(base))
-    licence = header.get("license")
-    return Origin(name, repo_id, licence if isinstance(licence, str) else None)
+    return Origin(name, repo_id, stated_licence(card))

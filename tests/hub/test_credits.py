@@ -8,11 +8,11 @@ from hub_files import TINY, write
 from huggingface_hub import ModelCard
 
 from midway_hub import MidwayBackbone, MidwayNetwork
-from midway_hub.hub.credits import Origin, origin_of, read_credits, write_credits
+from midway_hub.hub.credits import Origin, find_origins, read_credits, write_credits
 from midway_hub.models.storage.cards import MARKER, generated_card, write_model_card
 from midway_hub.registry import config_of, get_entry
 
-AUTHORS = origin_of("midway_vits_bdd100k")
+AUTHORS = find_origins("midway_vits_bdd100k")[0]
 
 
 @pytest.fixture
@@ -23,27 +23,38 @@ def converted(tmp_path):
     return write(folder, {"conversion.json": b'{"source": {"file": "midway-bdd-vit-s-ep300.pth"}}'})
 
 
-def assert_credits_authors(card):
-    assert ModelCard(card).data.license == "cc-by-4.0"
+def finetuned(net):
+    net.student.cls_token.data.add_(0.1)
+    return net
+
+
+def assert_credits_authors(card, licence="cc-by-4.0"):
+    assert ModelCard(card).data.license == licence
     assert card.count("Hoang & Ren") == 1
 
 
 @pytest.mark.parametrize(
-    "derive",
+    ("derive", "licence"),
     [
-        lambda folder: MidwayNetwork.from_pretrained(folder).with_shared_encoder(),
-        lambda folder: MidwayNetwork.from_pretrained(folder / "model.safetensors"),
-        lambda folder: MidwayBackbone.from_pretrained(folder),
+        (lambda folder: MidwayNetwork.from_pretrained(folder).with_shared_encoder(), None),
+        (lambda folder: MidwayNetwork.from_pretrained(folder / "model.safetensors"), "cc-by-4.0"),
+        (lambda folder: MidwayBackbone.from_pretrained(folder), "cc-by-4.0"),
+        (lambda folder: finetuned(MidwayNetwork.from_pretrained(folder)), None),
     ],
-    ids=["shared", "file", "backbone"],
+    ids=["shared", "file", "backbone", "finetuned"],
 )
-def test_credit_survives_saving(converted, tmp_path, derive):
+def test_credit_survives_saving(converted, tmp_path, derive, licence):
     net = derive(converted)
     net.save_pretrained(tmp_path / "first")
     write_model_card(tmp_path / "first")
     type(net).from_pretrained(tmp_path / "first").save_pretrained(tmp_path / "second")
-    assert origin_of(tmp_path / "second") == AUTHORS
-    assert_credits_authors(generated_card(tmp_path / "second"))
+    assert find_origins(tmp_path / "second")[0] == AUTHORS
+    assert_credits_authors(generated_card(tmp_path / "second"), licence)
+
+
+def test_finetuning_in_place_drops_the_licence(converted):
+    finetuned(MidwayNetwork.from_pretrained(converted)).save_pretrained(converted)
+    assert_credits_authors(generated_card(converted), None)
 
 
 def test_heads_are_credited(converted, tmp_path):
@@ -56,7 +67,7 @@ def test_heads_are_credited(converted, tmp_path):
 def test_other_weights_drop_the_credit(tmp_path):
     write_credits(tmp_path, [AUTHORS])
     small_network().save_pretrained(tmp_path)
-    assert origin_of(tmp_path).licence is None
+    assert find_origins(tmp_path)[0].licence is None
 
 
 @pytest.mark.parametrize(
@@ -64,7 +75,7 @@ def test_other_weights_drop_the_credit(tmp_path):
     [{"credits.json": b'{"origins": [3, {"name": []}]}'}, {"credits.json": b"{"}, {"README.md": b"---\n[\n---\n"}],
 )
 def test_damaged_records_are_ignored(tmp_path, files):
-    assert origin_of(write(tmp_path / "net", TINY | files)) == Origin("net")
+    assert find_origins(write(tmp_path / "net", TINY | files))[0] == Origin("net")
 
 
 def test_card_describes_heads_and_encoder(tmp_path):

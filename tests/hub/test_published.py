@@ -17,7 +17,7 @@ from safetensors.torch import load_file
 from midway_hub import registry
 from midway_hub.checkpoints import resolve
 from midway_hub.hub import CorruptWeightsError
-from midway_hub.hub.credits import Origin, origin_of
+from midway_hub.hub.credits import Origin, find_origins
 from midway_hub.hub.weight_files import HEADS
 from midway_hub.models.config import MidwayConfig
 from midway_hub.models.storage.authors import expected_shapes
@@ -276,14 +276,14 @@ def test_missing_bundled_weights_suggest_reinstalling(tmp_path: Path, monkeypatc
 
 
 def test_derived_weights_keep_the_release_origin(tmp_path: Path) -> None:
-    released = origin_of("midway_vits_bdd100k")
+    released = find_origins("midway_vits_bdd100k")[0]
     assert (released.repo_id, released.licence) == ("agentic-learning-ai-lab/Midway-Network", "CC-BY-4.0")
     converted = write(
         tmp_path / "mine", {**TINY, "conversion.json": b'{"source": {"file": "midway-bdd-vit-s-ep300.pth"}}'}
     )
-    assert origin_of(converted) == origin_of(converted / WEIGHTS) == released
+    assert find_origins(converted)[0] == find_origins(converted / WEIGHTS)[0] == released
     card = f"---\nlicense: mit\nbase_model: {released.repo_id}\n---\n".encode()
-    again = origin_of(write(tmp_path / "onwards", {**TINY, "README.md": card}))
+    again = find_origins(write(tmp_path / "onwards", {**TINY, "README.md": card}))[0]
     assert again == dataclasses.replace(released, name=released.repo_id)
 
 
@@ -291,9 +291,12 @@ def test_other_origins_come_from_the_card(hub: Hub, cache: Cache, tmp_path: Path
     hub.put("me/net", {**TINY, "README.md": b"---\nlicense: cc0-1.0\n---\n# Mine\n"})
     hub.put("me/silent", TINY)
     for name, licence in (("me/net", "cc0-1.0"), ("me/silent", None)):
-        found = cache.process.call("origin_of", name)["value"]
-        assert found == {"name": name, "repo_id": name, "licence": licence, "citation": None}
-    assert origin_of(write(tmp_path / "bare", TINY)) == Origin("bare")
+        found = cache.process.call("find_origins", name)["value"]
+        assert found == [str(Origin(name, name, licence))]
+    assert find_origins(write(tmp_path / "bare", TINY)) == (Origin("bare"),)
+
+    hub.put("me/derived", {**TINY, "credits.json": b'{"origins": [{"name": "theirs", "licence": "MIT"}]}'})
+    assert str(Origin("theirs", licence="MIT")) in cache.process.call("find_origins", "me/derived")["value"]
 
 
 def test_repository_of_pickles_names_its_checkpoints(hub: Hub, cache: Cache, pth: bytes) -> None:

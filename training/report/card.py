@@ -5,15 +5,15 @@ import json
 import math
 import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from midway_hub._utils.files.changes import differences, flatten
 from midway_hub._utils.files.json import load_json
 from midway_hub._utils.files.shared_paths import without_folders
-from midway_hub.hub.credits import read_credits
-from midway_hub.models.storage.cards import CARD, card_header, encoder_note, made_from
+from midway_hub.hub.credits import merged, read_credits
+from midway_hub.models.storage.cards import CARD, card_header, credit_lines, encoder_note
 from midway_hub.models.storage.markdown import markdown_block, markdown_code, markdown_table, markdown_text
 from midway_hub.training.recipes import command_of
 from midway_hub.training.recipes.configuration import Configuration
@@ -113,11 +113,7 @@ def write_card(
 
     # Credit the weights from which the run, or any stage of the chain, started
     records = [record] if chain is None else [stage.record for stage in chain.stages if stage.record]
-    origins = [run.origin for run in records if run.origin.get("licence")]
-    credited = {(origin["licence"], origin.get("citation")) for origin in origins}
-    for part in read_credits(folder):  # such as attached heads
-        if part.licence and (part.licence, part.citation) not in credited:
-            origins.append(asdict(part))
+    origins = merged(*(run.origins for run in records), read_credits(folder))
     base_model = next(filter(None, (run.origin.get("repo_id") for run in records)), None)
 
     omitted = _BUILTIN_ENCODER_KEYS if config.get("encoder") else ()
@@ -136,7 +132,7 @@ def write_card(
         "## Versions\n\n" + markdown_table(("package", "version"), versions or [("all", "unknown")]),
         "## Licence",
         f"Weights: {markdown_text(licence)}." if licence else "No licence was stated for these weights.",
-        *dict.fromkeys(made_from(origin["name"], origin["licence"], origin.get("citation")) for origin in origins),
+        *dict.fromkeys(credit_lines(origins)),
         "## Not measured\n\nThese weights have not been evaluated beyond the metrics above. They are not intended "
         "for decisions that affect people's safety or rights, or for identifying people.",
     ]

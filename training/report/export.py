@@ -18,6 +18,7 @@ from midway_hub._utils.files.json import read_json
 from midway_hub.checkpoints.encoders import load_encoder
 from midway_hub.checkpoints.verify import GOLDEN, save_golden
 from midway_hub.checkpoints.verify import verify as verify_network
+from midway_hub.hub.credits import merged, read_credits, write_credits
 from midway_hub.hub.weight_files import HEADS
 from midway_hub.models.storage.parts import IncompatibleHeadError
 from midway_hub.training.engine.checkpoint import BEST, CheckpointError, checkpoint_steps, verify
@@ -108,6 +109,8 @@ def export_run(
     remove_partials(out.parent, f".{glob.escape(out.name)}.*")
     with whole_folder(out) as folder:
         _save_network(trained, trainable.heads(), folder, getattr(torch, dtype))
+        records = [record] if chain is None else [stage.record for stage in chain.stages if stage.record]
+        write_credits(folder, merged(*(run.origins for run in records), read_credits(folder)))
         command = command or reproduction_command(record, load)
         name = name or out.name
         write_card(folder, record, step=step, licence=licence, name=name, command=command, best=best_info, chain=chain)

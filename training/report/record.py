@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from midway_hub._utils.files.shared_paths import without_folders
+from midway_hub.hub.credits import Origin, parse_origins
 from midway_hub.training.configuration.text import parse_yaml
 from midway_hub.training.migrations import upgrade_run
 
@@ -37,6 +38,11 @@ class RunRecord:
     steps: list[int]  # the steps at which metrics were logged, ascending
     series: dict[str, list[float]]  # each metric's value at each of `steps`; NaN where it was not logged
     unreadable: list[str]  # one message per missing or corrupt file
+
+    @property
+    def origins(self) -> list[Origin]:
+        """The licensed weights that the run started from: its base, what that credits, and its initial head."""
+        return [origin for origin in parse_origins(self.origin.get("origins", [self.origin])) if origin.licence]
 
     def setting(self, section: str, name: str) -> Any:
         """Return the setting `section.name`, or None if the configuration does not have it."""

@@ -14,8 +14,8 @@ from midway_hub._utils.files.reuse import IDENTITY, claim
 from midway_hub._utils.files.shared_paths import without_folders
 from midway_hub.hub.cache import read_note
 from midway_hub.hub.completed import TRIAL
-from midway_hub.hub.credits import origin_of
 from midway_hub.hub.weight_files import CONVERSION, is_pickle
+from midway_hub.models.storage.cards import licence_of
 from midway_hub.models.storage.convert import convert_checkpoint
 from midway_hub.models.storage.identity import config_identity
 from midway_hub.models.storage.resolving import resolve
@@ -75,7 +75,7 @@ class Completion:
         layers = sorted({round(MIDDLE_LAYER * depth) - 1, depth - 1})
         self._start = [f"start.weights={weights}", f"task.head.layers={layers}"]
         chain = migrations.chain_as_begun(read_chain("complete"), out, read_chain)
-        licence = origin_of(weights).licence
+        licence = licence_of(resolved)
         self.chain = chain.model_copy(update={"license": licence and licence.lower()})
 
     @property

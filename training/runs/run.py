@@ -14,7 +14,7 @@ from midway_hub._utils.files.addresses import local_path
 from midway_hub._utils.files.atomic import whole_folder
 from midway_hub._utils.files.json import write_json
 from midway_hub.hub import WeightsNotFoundError
-from midway_hub.hub.credits import origin_of
+from midway_hub.hub.credits import find_origins, merged
 from midway_hub.training import migrations
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.configuration.text import ConfigError
@@ -41,7 +41,7 @@ from midway_hub.training.report.record import ORIGIN, read_run
 from midway_hub.training.runs.initial_weights import check_initial_weights, record_initial_weights
 from midway_hub.training.runs.scores import ScoreMonitor
 from midway_hub.training.runs.verdict import Finding, judge
-from midway_hub.training.tasks.base import WeightsSettings
+from midway_hub.training.tasks.base import StartSettings, WeightsSettings
 
 _log = logging.getLogger("midway_hub")
 
@@ -333,11 +333,15 @@ class TrainingRun[C: Configuration](Run):
 
 
 def write_origin(run_dir: Path, start: WeightsSettings) -> None:
-    """Record the origin of a run's initial weights for its model card, unless it is recorded already."""
-    if start.weights is None or (run_dir / ORIGIN).exists():
+    """Record where a run's initial weights came from, for its export to credit, unless that is recorded already."""
+    head = start.head if isinstance(start, StartSettings) else None
+    if not (start.weights or head) or (run_dir / ORIGIN).exists():
         return
     with contextlib.suppress(WeightsNotFoundError):  # a resumed run no longer needs its initial weights
-        write_json(run_dir / ORIGIN, dataclasses.asdict(origin_of(start.weights, revision=start.revision)))
+        of_weights = find_origins(start.weights, revision=start.revision) if start.weights else ()
+        origins = [dataclasses.asdict(origin) for origin in merged(of_weights, find_origins(head) if head else ())]
+        base = origins[0] if of_weights else {}
+        write_json(run_dir / ORIGIN, {**base, "origins": origins})
 
 
 def last_values(run_dir: Path, prefix: str) -> dict[str, float]:

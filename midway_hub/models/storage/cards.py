@@ -14,10 +14,18 @@ import huggingface_hub
 from midway_hub._utils.files.atomic import write_text
 from midway_hub._utils.plugins import SOURCE
 from midway_hub.hub.cache import own_cache, read_note
-from midway_hub.hub.credits import Origin, encoder_origin, licence_of, merged, read_credits, registered_origin
+from midway_hub.hub.credits import (
+    Origin,
+    encoder_origin,
+    merged,
+    read_credits,
+    recorded_licence,
+    registered_origin,
+    stated_licence,
+)
 from midway_hub.hub.errors import WeightsNotFoundError
 from midway_hub.hub.repository import Repository, commit_of
-from midway_hub.hub.sources import fetch_settings, open_local
+from midway_hub.hub.sources import Resolved, fetch_settings, open_local
 from midway_hub.hub.weight_files import (
     CARD,
     CONFIG,
@@ -103,6 +111,14 @@ def is_kept(card: Path) -> bool:
     return {NETWORK_TITLE.encode(), HEAD_TITLE.encode()}.isdisjoint(card.read_bytes().splitlines())
 
 
+def licence_of(checkpoint: Resolved) -> str | None:
+    """Return the licence that the owner of a checkpoint has chosen for it, which need not be that of its origins."""
+    if checkpoint.kind == "registry name":
+        return get_entry(checkpoint.name).licence.lower()
+    card = checkpoint.directory / CARD
+    return (stated_licence(card) if is_kept(card) else None) or recorded_licence(checkpoint.directory)
+
+
 def generated_card(directory: Path, *, base: str | None = None) -> str:
     """Return the card of a saved network or head; `base` is as for `write_model_card`."""
     config = read_object(directory / CONFIG)
@@ -116,7 +132,7 @@ def generated_card(directory: Path, *, base: str | None = None) -> str:
         lines.append(f"Converted from {file} (sha256 {sha256}); `{CONVERSION}` lists the key mapping.")
     task = {"pipeline_tag": "video-classification"} if config.get("labels_of") == "video" else {}
     sections = [
-        card_header(license=licence_of(origins), tags=_TAGS, **task),
+        card_header(license=recorded_licence(directory), tags=_TAGS, **task),
         *(_head_sections(config) if config.get("model_type") == HEAD_TYPE else _network_sections(config, directory)),
         "\n\n".join(["## Origin", *lines]) if lines else "",
     ]

@@ -46,6 +46,7 @@ class LoadedState:
         samples: A sample of the weights of each part, by its name; None for a part that was replaced.
         processor: The settings of the base's image processor, without those of an adapter.
         classes: Those of the checkpoint's classifier or segmentation head, if it has one.
+        licence: The checkpoint's; None if it has none, or a part was replaced or attached.
         adapter_files: The files of the processors that came with an adapter, by the attribute that they set.
         cache_dir: As `from_pretrained` got it. Default heads need it, since they are loaded on first use.
         local_files_only: Likewise.
@@ -55,6 +56,7 @@ class LoadedState:
     samples: Mapping[str, Tensor | None] = field(default_factory=dict)
     processor: Mapping[str, Any] | None = None
     classes: tuple[str, ...] | None = None
+    licence: str | None = None
     adapter_files: Mapping[str, Path] = field(default_factory=dict)
     cache_dir: str | Path | None = None
     local_files_only: bool = False
@@ -62,4 +64,4 @@ class LoadedState:
 
     def with_sample(self, part: str, sample: Tensor | None) -> Self:
         """Return a copy for a model in which a part was replaced: by loaded weights with this sample, or by others."""
-        return replace(self, samples={**self.samples, part: sample})
+        return replace(self, samples={**self.samples, part: sample}, licence=None)

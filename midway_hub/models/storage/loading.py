@@ -38,6 +38,7 @@ from midway_hub.models.running.devices import checked_device, choose_device
 from midway_hub.models.running.precision import best_precision, explain_precision
 from midway_hub.models.storage.adapters import load_adapter, split_adapter
 from midway_hub.models.storage.attaching import attach_heads
+from midway_hub.models.storage.cards import licence_of
 from midway_hub.models.storage.load_report import LoadedState, LoadReport
 from midway_hub.models.storage.own_classes import (
     edited_classes,
@@ -132,7 +133,7 @@ def load_model(
         device = device or mapped_device
         source = f"{name_or_path}@{revision}" if revision else str(name_or_path)
         model, files, info = _load_encoder_alone(model_class, source, class_names, weight_dtype, access, kwargs)
-        stored_classes = None
+        stored_classes = licence = None
     else:
         selection = {name: kwargs.pop(name, None) for name in ("subfolder", "variant")}
         files = resolve(name_or_path, revision=revision, **selection, **access)
@@ -153,6 +154,7 @@ def load_model(
         )
         model.head_histories = start_histories(model, stored.get("stale_heads", ()))
         stored_classes = _stored_classes(config, stored, model_class.labels_of)
+        licence = None if head_list else licence_of(files)
     model.name_or_path = model.config.name_or_path = os.fspath(name_or_path)  # which adapters record as their base
     model.load_report = LoadReport(
         **{name: value for name, value in vars(files).items() if name != "source"},
@@ -174,6 +176,7 @@ def load_model(
     model.loaded_state = LoadedState(
         samples={name: sample_weights(part) for name, part in model.named_children()},
         classes=stored_classes,
+        licence=licence,
         cache_dir=access.get("cache_dir"),
         local_files_only=bool(access.get("local_files_only")),
     )

@@ -28,6 +28,7 @@ from midway_hub.models.encoders.published import WRAPPED
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.heads.staleness import stale_heads
 from midway_hub.models.layers.initialisation import SkipMetaInitialisation
+from midway_hub.models.layers.sampling import is_sharded
 from midway_hub.models.storage.adapters import write_tags
 from midway_hub.models.storage.cards import renew_card
 from midway_hub.models.storage.parts import stored_processor
@@ -93,7 +94,9 @@ def save_model(
     source = config.encoder_source
     if config.encoder is not None:
         source = config.encoder["source"] if submodule_state(tensors, "student.") else None
-    write_credits(directory, merged(model.origins, [encoder_origin(source)] if source else []))
+    origins = merged(model.origins, [encoder_origin(source)] if source else [])
+    is_unchanged = state_dict is None and not is_sharded(model) and not model.is_finetuned()
+    write_credits(directory, origins, licence=model.loaded_state.licence if is_unchanged else None)
     if is_adapter:
         write_tags(model, directory)
     elif model.saves_card or (stale_heads(model) and (directory / CARD).is_file()):

@@ -12,7 +12,7 @@ import huggingface_hub
 from huggingface_hub import CommitOperationAdd, CommitOperationDelete, HfApi, ModelCard, errors
 
 from midway_hub._utils.version import __version__
-from midway_hub.hub.credits import merged, read_credits, registered_origin, write_credits
+from midway_hub.hub.credits import merged, read_credits, recorded_licence, registered_origin, write_credits
 from midway_hub.hub.errors import WeightsAccessError, WeightsUnavailableError
 from midway_hub.hub.repository import REFUSALS
 from midway_hub.hub.weight_files import (
@@ -140,7 +140,7 @@ def push_folder(
         (folder / CARD).write_bytes(_add_tags(card, _as_list(tags)).encode(errors="surrogateescape"))
         files[CARD] = folder / CARD
         if origins:
-            write_credits(folder, origins)
+            write_credits(folder, origins, licence=recorded_licence(directory))
             files[CREDITS] = folder / CREDITS
 
         commit = api.create_commit(

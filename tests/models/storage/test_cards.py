@@ -149,9 +149,9 @@ def test_saved_card_lists_the_architecture(saved: Path) -> None:
     assert "license" not in ModelCard(text).data.to_dict()
 
 
-def test_derived_network_states_the_licence(saved: Path) -> None:
+def test_derived_network_credits_without_a_licence(saved: Path) -> None:
     text = write_model_card(saved, base="midway_vitb_bdd100k").read_text()
-    assert ModelCard(text).data.to_dict()["license"] == "cc-by-4.0"
+    assert ModelCard(text).data.license is None
     assert "Derived from `midway_vitb_bdd100k` (CC-BY-4.0): Hoang & Ren" in text
 
 

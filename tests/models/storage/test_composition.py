@@ -20,7 +20,7 @@ from midway_hub import MidwayBackbone, MidwayNetwork, registry
 from midway_hub._utils.files.hashes import hash_file
 from midway_hub.checkpoints import resolve
 from midway_hub.checkpoints.verify import golden_outputs, save_golden, verify
-from midway_hub.hub.credits import origin_of
+from midway_hub.hub.credits import find_origins
 from midway_hub.hub.weight_files import WEIGHTS
 from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.storage.identity import weights_digest
@@ -199,8 +199,8 @@ def test_midway_vits_flow_combines_its_parts(hub, cache, tmp_path):
     with torch.no_grad():
         flow = MidwayNetwork.from_pretrained(tmp_path / "net").flow(*frames).flow
         torch.testing.assert_close(flow, ours.flow(*frames).flow)
-    assert origin_of(entry.name) == dataclasses.replace(origin_of(base.name), name=entry.name)
-    assert origin_of(report["directory"]).licence == "CC-BY-4.0"
+    assert find_origins(entry.name)[0] == dataclasses.replace(find_origins(base.name)[0], name=entry.name)
+    assert find_origins(report["directory"])[0].licence == "CC-BY-4.0"
 
 
 def test_midway_vits_flow_head_is_bundled():

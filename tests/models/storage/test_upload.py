@@ -78,12 +78,12 @@ def test_training_run_card_is_pushed(hub: Hub, cache: Cache, saved: Path) -> Non
     assert b"# Of a run" in head.commits[head.refs["main"]]["README.md"]
 
 
-def test_generated_card_is_replaced_with_licence(hub: Hub, cache: Cache, saved: Path) -> None:
+def test_generated_card_is_replaced_with_credit(hub: Hub, cache: Cache, saved: Path) -> None:
     push(cache, saved)
     push(cache, saved, base="midway_vits_bdd100k")
     head = hub.repos["me/net"]
     card = head.commits[head.refs["main"]]["README.md"].decode()
-    assert "license: cc-by-4.0" in card
+    assert "license:" not in card
     assert "Derived from `midway_vits_bdd100k` (CC-BY-4.0): " in card
 
 

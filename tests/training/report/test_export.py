@@ -6,15 +6,16 @@ import shutil
 import pytest
 import safetensors.torch
 import torch
+from huggingface_hub import ModelCard
 from markdown_it import MarkdownIt
 from run_folders import CONFIG, write_run
 from tiny_networks import MINIMAL, TINY
 
 from midway_hub import MidwayNetwork
 from midway_hub.checkpoints.verify import verify
-from midway_hub.hub.credits import origin_of
+from midway_hub.hub.credits import Origin, find_origins, write_credits
 from midway_hub.models.processing import MidwayImageProcessor
-from midway_hub.models.storage.cards import MARKER
+from midway_hub.models.storage.cards import MARKER, generated_card
 from midway_hub.training.engine.checkpoint import Checkpoint, Checkpoints
 from midway_hub.training.engine.protocol import Run, RunLength
 from midway_hub.training.engine.settings import EngineSettings
@@ -23,7 +24,7 @@ from midway_hub.training.report import write_report
 from midway_hub.training.report.export import ExportError, export_run, reproduction_command, write_card
 from midway_hub.training.report.record import read_run
 from midway_hub.training.runs.run import write_origin
-from midway_hub.training.tasks.base import ContinuedSettings
+from midway_hub.training.tasks.base import ContinuedSettings, StartSettings
 
 SMALL = {**TINY, **MINIMAL}
 
@@ -206,8 +207,44 @@ def test_card_escapes_table_cells(newest, tmp_path):
     assert "| kind | a\\|b c |" in card
 
 
+def uploaded_card(export, folder):
+    """The card that `push_to_hub` generates for a loaded export."""
+    MidwayNetwork.from_pretrained(export).save_pretrained(folder)
+    return ModelCard(generated_card(folder))
+
+
+@pytest.mark.parametrize("licence", [None, "mit"])
+def test_export_remembers_its_start(licence, tmp_path):
+    run, _ = checkpointed(tmp_path / "run", steps=(100,))
+    write_origin(run, ContinuedSettings(weights="midway_pico"))
+    export = export_run(run, tmp_path / "export", build=build, licence=licence)
+    assert find_origins("midway_pico")[0] in MidwayNetwork.from_pretrained(export).origins
+    card = uploaded_card(export, tmp_path / "upload")
+    assert card.data.license == licence
+    assert "`midway_pico` (Apache-2.0)" in card.text
+
+
+def test_run_records_all_that_its_start_credits(newest, tmp_path):
+    start = shutil.copytree(newest, tmp_path / "start")
+    earlier = [find_origins("midway_pico")[0], Origin("theirs", licence="CC-BY-NC-4.0")]
+    write_credits(start, earlier)
+    run = write_run(tmp_path / "run")
+    write_origin(run, StartSettings(weights=str(start), head="affine_flow_head"))
+    assert read_run(run).origins == [
+        Origin("start", licence="cc-by-4.0"),
+        *earlier,
+        find_origins("affine_flow_head")[0],
+    ]
+
+
+def test_run_of_an_earlier_release_has_its_base(tmp_path):
+    run = write_run(tmp_path / "run")
+    (run / "origin.json").write_text('{"name": "theirs", "repo_id": null, "licence": "MIT", "citation": null}')
+    assert read_run(run).origins == [Origin("theirs", licence="MIT")]
+
+
 def test_card_credits_the_initial_weights(newest, tmp_path):
-    released = origin_of("midway_vits_bdd100k")
+    released = find_origins("midway_vits_bdd100k")[0]
     run = write_run(tmp_path / "run")
     write_origin(run, ContinuedSettings(weights=released.name))
     shutil.copy(newest / "config.json", tmp_path)
@@ -215,7 +252,10 @@ def test_card_credits_the_initial_weights(newest, tmp_path):
     assert f"base_model: {released.repo_id}\n" in card.split("---")[1]
     assert "license:" not in card
     assert "`midway_vits_bdd100k` (CC-BY-4.0): Hoang & Ren" in card
-    assert (origin_of(tmp_path).licence, origin_of(tmp_path).citation) == (released.licence, released.citation)
+    assert (find_origins(tmp_path)[0].licence, find_origins(tmp_path)[0].citation) == (
+        released.licence,
+        released.citation,
+    )
     write_origin(run, ContinuedSettings(weights=str(tmp_path / "gone")))  # a resumed run, whose start is gone
     assert read_run(run).origin["name"] == released.name
 
