@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from midway_hub._utils.files.atomic import whole_file
+from midway_hub.media.identity import InputFiles
 from midway_hub.media.video.indexing import index_video
 from midway_hub.media.video.reader import Packets, VideoIndex
 
@@ -30,7 +31,7 @@ _PLAIN = (
 def cached_index(path: Path, stream: int | None, folder: Path) -> VideoIndex:
     """Return `index_video`'s result, from a folder that threads, processes and machines may share.
 
-    An entry is used only if its hash is right and the file (size, mtime, ctime), this format and PyAV are unchanged.
+    An entry is used only if its hash is right and the file (`InputFiles.stamp`), this format and PyAV are unchanged.
     Where the folder cannot be written, videos are scanned as without one.
     """
     stamp = _stamp(path, stream)
@@ -46,12 +47,10 @@ def cached_index(path: Path, stream: int | None, folder: Path) -> VideoIndex:
 
 def _stamp(path: Path, stream: int | None) -> dict[str, Any] | None:
     """What a cached index must have been made of, and by; None where there is no file."""
-    try:
-        seen = path.stat()
-    except OSError:
+    file_stamp = InputFiles([path]).stamp
+    if not file_stamp:
         return None
-    file = {"size": seen.st_size, "changed": seen.st_mtime_ns, "touched": seen.st_ctime_ns}
-    return {"av": metadata.version("av"), "path": str(path.absolute()), "asked": stream, **file}
+    return {"av": metadata.version("av"), "path": str(path.absolute()), "asked": stream, "file": file_stamp}
 
 
 def _read(place: Path, path: Path, stamp: dict[str, Any] | None) -> VideoIndex | None:

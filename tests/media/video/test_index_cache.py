@@ -168,6 +168,14 @@ def test_a_changed_file_is_walked_through_anew(clip, kept, walks, change):
     assert len(walks) == 2
 
 
+def test_changed_file_is_noticed_without_ctime(clip, kept, monkeypatch):
+    monkeypatch.setattr("midway_hub.media.identity.IS_WINDOWS", True)
+    monkeypatch.setattr("midway_hub.media.identity.file_times", lambda status: str(status.st_mtime_ns))
+    cached_index(clip, None, kept)
+    replace_by_equal_size_and_time(clip)
+    assert len(cached_index(clip, None, kept).pts) == 25
+
+
 def test_a_file_that_was_cut_off_since_its_list_was_made_is_an_error(clip, kept):
     cached_index(clip, None, kept)
     os.truncate(clip, clip.stat().st_size - 500)
