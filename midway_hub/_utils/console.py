@@ -34,7 +34,7 @@ from safetensors import SafetensorError
 from typer.core import TyperCommand
 
 from midway_hub._utils.files.addresses import local_path
-from midway_hub._utils.memory import OUT_OF_MEMORY, is_out_of_memory
+from midway_hub._utils.memory import explain_out_of_memory, is_out_of_memory
 from midway_hub._utils.plugins import explained, load_plugins
 from midway_hub._utils.progress import JobProgress, Pace, duration, speed, told, watched_downloads
 from midway_hub._utils.urls import redact_urls
@@ -125,7 +125,7 @@ def command(
             except EXPECTED_ERRORS as problem:
                 if os.environ.get("MIDWAY_HUB_DEBUG"):
                     raise
-                reason = OUT_OF_MEMORY if is_out_of_memory(problem) else explained(problem)
+                reason = explain_out_of_memory(problem) if is_out_of_memory(problem) else explained(problem)
                 error(f"{reason}\n(set MIDWAY_HUB_DEBUG=1 for a traceback)")
                 raise typer.Exit(1) from None
 

@@ -1,6 +1,7 @@
 """Recognising that an allocation failed, and returning freed memory to the system."""
 
 import ctypes
+import re
 import sys
 
 _SIGNS = (
@@ -10,7 +11,10 @@ _SIGNS = (
     "DefaultCPUAllocator",
     "Invalid buffer size",  # MPS
 )
-OUT_OF_MEMORY = "out of memory; use a smaller input size, a smaller batch or fewer points"
+SHARED_GPU_ADVICE = (
+    "If another job fills it, as nvidia-smi shows, choose another GPU or the CPU with --device (device= in Python). "
+    "For training, set CUDA_VISIBLE_DEVICES to another GPU, or to -1 for the CPU"
+)
 
 
 class TooLargeError(MemoryError, ValueError):
@@ -24,6 +28,16 @@ def is_out_of_memory(error: BaseException) -> bool:
         is_from_torch = is_plain or type(error).__module__.partition(".")[0] == "torch"
         return is_from_torch and any(sign in str(error) for sign in _SIGNS)
     return isinstance(error, MemoryError) and not isinstance(error, TooLargeError)
+
+
+def explain_out_of_memory(error: BaseException) -> str:
+    """Return the message for a failed allocation. A GPU's memory may have been taken by another job."""
+    remedy = "use a smaller input size, a smaller batch or fewer points"
+    if not re.search(r"CUDA|\bCU[A-Z]+_\w*ALLOC", str(error)):
+        return f"out of memory; {remedy}"
+    usage = re.search(r"GPU \d+ has a total capacity of .*? is free", str(error))  # only torch's allocator says this
+    details = f" ({usage[0]})" if usage else ""
+    return f"out of memory on the GPU{details}. {SHARED_GPU_ADVICE}. If no other job does, {remedy}"
 
 
 def release_free_memory() -> None:

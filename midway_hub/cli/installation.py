@@ -4,6 +4,7 @@ import os
 import platform
 import shutil
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -25,16 +26,32 @@ def examine() -> dict[str, Any]:
 
     from midway_hub.media.samples import sample_clip
     from midway_hub.media.video import READERS, available_readers, open_video
-    from midway_hub.models.running.devices import choose_device
+    from midway_hub.models.running.devices import checked_device, default_device, gpu_problem
     from midway_hub.models.running.precision import explain_precision
     from midway_hub.registry import DEFAULT_CHECKPOINT
 
-    gpus = [torch.cuda.get_device_properties(index) for index in range(torch.cuda.device_count())]
-    folder, device = Path(constants.HF_HUB_CACHE), choose_device()
+    # The GPUs, and what keeps them from being used
+    indices = range(torch.cuda.device_count())
+    gpu_advice = [*dict.fromkeys(filter(None, map(gpu_problem, indices)))]  # an old driver concerns all of them
+    gpus = []
+    with suppress(RuntimeError):  # CUDA cannot start
+        gpus = [torch.cuda.get_device_properties(index) for index in indices]
+    device = default_device(warn=False)
+    try:
+        precision = explain_precision(checked_device(device))
+    except RuntimeError as error:
+        precision = "unknown"
+        gpu_advice.append(str(error))
+    if torch.version.cuda and not indices and shutil.which("nvidia-smi"):
+        gpu_advice.append(
+            "torch finds no GPU, although a driver is installed; check nvidia-smi and CUDA_VISIBLE_DEVICES"
+        )
+
+    folder = Path(constants.HF_HUB_CACHE)
     existing = next(parent for parent in (folder, *folder.parents) if os.access(parent, os.F_OK))
     with open_video(sample_clip()) as reader:
         reader_used = reader.name
-    found: dict[str, Any] = {
+    report: dict[str, Any] = {
         "versions": {
             "python": platform.python_version(),
             "platform": f"{platform.system()} {platform.machine()}",
@@ -59,15 +76,15 @@ def examine() -> dict[str, Any]:
         },
         "would_use": {
             "device": str(device),
-            "precision": explain_precision(device),
+            "precision": precision,
             "reader_for_the_sample_clip": reader_used,
             "demo_model": DEFAULT_CHECKPOINT,
         },
     }
-    return {**found, "advice": list(_advice(**found))}
+    return {**report, "advice": [*_advice(report["readers"], report["cache"]), *gpu_advice]}
 
 
-def _advice(*, readers: dict[str, str], cache: dict[str, Any], devices: dict[str, Any], **_: Any) -> Iterator[str]:
+def _advice(readers: dict[str, str], cache: dict[str, Any]) -> Iterator[str]:
     if "pyav" in readers and not readers["pyav"][:1].isdigit():
         yield f"PyAV cannot be used ({readers['pyav']}); reinstall it: pip install --force-reinstall av"
     if not cache["writable"]:
@@ -76,5 +93,3 @@ def _advice(*, readers: dict[str, str], cache: dict[str, Any], devices: dict[str
         yield f"only {cache['free_gib']} GiB are free and a checkpoint needs up to 2 GiB; set HF_HOME to a larger disk"
     if cache["offline"]:
         yield "HF_HUB_OFFLINE or TRANSFORMERS_OFFLINE is set, so only cached and bundled checkpoints can be loaded"
-    if devices["torch_built_for_cuda"] and not devices["cuda"] and shutil.which("nvidia-smi"):
-        yield "an NVIDIA driver is installed but torch finds no GPU; install a torch build for the driver's CUDA"

@@ -12,7 +12,7 @@ from typing import Any
 
 from midway_hub._utils.files.atomic import DiskFullError, no_empty_folder
 from midway_hub._utils.launch import current_launch
-from midway_hub._utils.memory import OUT_OF_MEMORY, is_out_of_memory
+from midway_hub._utils.memory import explain_out_of_memory, is_out_of_memory
 from midway_hub._utils.messages import some_of
 from midway_hub._utils.progress import JobProgress
 from midway_hub._utils.threads import OrderedPool
@@ -179,7 +179,7 @@ def _failure_reason(error: Exception) -> str | None:
     if isinstance(error, StorageError | DiskFullError):
         return None
     if is_out_of_memory(error):
-        return OUT_OF_MEMORY
+        return explain_out_of_memory(error)
     if isinstance(error, VideoError | OSError | ValueError):
         return str(error) or type(error).__name__
     return None

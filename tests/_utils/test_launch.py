@@ -5,6 +5,7 @@ from unittest.mock import patch
 
 import pytest
 import torch
+from gpu_machines import imitate_gpus
 
 from midway_hub._utils.launch import Allocation, Launch, current_allocation, current_launch
 from midway_hub.models.running.devices import choose_device
@@ -53,7 +54,6 @@ def test_bad_variable_is_named(monkeypatch):
 
 @pytest.mark.parametrize(("visible_gpus", "index"), [(4, 2), (1, 0)], ids=["gpus-per-node", "gpus-per-task"])
 def test_srun_task_takes_its_gpu(monkeypatch, visible_gpus, index):
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: visible_gpus)
+    imitate_gpus(monkeypatch, *["A100"] * visible_gpus)
     with patch.dict(os.environ, SRUN):
         assert choose_device() == torch.device("cuda", index)

@@ -121,11 +121,14 @@ def _add_training_command(name: str, kind: str, help_text: str) -> None:
         ] = False,
         as_json: Json = False,
     ) -> None:
+        from midway_hub.training.engine.processes import gpu_shortage
         from midway_hub.training.runs import run as runs
 
         run_class = runs.kind(kind)
         config = run_class.load(recipe, overrides or ())
         if dry_run:
+            if shortage := gpu_shortage(config.engine):
+                console.warning(shortage)
             _show_plan(run_class.forecast(config), as_json=as_json)
             return
         run = run_class(config, run_dir or Path("runs") / recipe.replace("/", "-").removesuffix(".yaml"))

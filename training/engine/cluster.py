@@ -19,6 +19,10 @@ from midway_hub._utils.files.atomic import IS_WINDOWS
 from midway_hub._utils.launch import Launch, current_allocation, current_launch, whole_number
 from midway_hub.training.engine.settings import EngineSettings
 
+# Importing Lightning sets this variable. With it, CUDA looks available under a driver that is too old, and torch's
+# optimizers then fail even on the CPU.
+os.environ.pop("PYTORCH_NVML_BASED_CUDA_CHECK", None)
+
 _FIRST_PORT = 15000  # of those that Slurm jobs use, unless MASTER_PORT is set
 _NUM_PORTS = 10000
 _PORTS_BETWEEN_STEPS = 1009  # so that the steps of a job do not take the ports of the next jobs

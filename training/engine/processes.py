@@ -21,7 +21,7 @@ from lightning_fabric.plugins import MixedPrecision
 from lightning_fabric.strategies import DDPStrategy
 
 from midway_hub._utils.launch import current_allocation, current_launch, whole_number
-from midway_hub.models.running.devices import checked_device, choose_device
+from midway_hub.models.running.devices import checked_device, default_device, gpu_problem, own_gpu
 from midway_hub.models.running.precision import native_bfloat16
 from midway_hub.training.engine import cluster
 from midway_hub.training.engine.numerics import configure_numerics, preserved_numerics
@@ -58,10 +58,11 @@ def make_fabric(settings: EngineSettings) -> Fabric:
     Raises:
         LaunchError: The processes that were started do not match the settings.
         ValueError: The device is unavailable or incompatible with the settings.
+        RuntimeError: Another job has filled the GPU.
     """
     # Choose and check the hardware.
-    accelerator = choose_accelerator(settings)
-    checked_device(accelerator)
+    own_device = training_device(settings)
+    accelerator = own_device.type
     devices, nodes = cluster.devices_and_nodes(settings, accelerator)
     cluster.check_launch(devices, nodes, accelerator, distributed=settings.strategy == "ddp")
     settings.check_accelerator(accelerator)
@@ -84,15 +85,14 @@ def make_fabric(settings: EngineSettings) -> Fabric:
     if mixed_precision:
         plugins.append(Autocast(mixed_precision, accelerator))  # type: ignore[arg-type]
     if settings.strategy != "ddp" and devices * nodes == 1:
-        own_gpu = choose_device().index if accelerator == "cuda" else None  # the tasks of a sweep may all see every GPU
-        fabric = Fabric(accelerator=accelerator, devices=[own_gpu] if own_gpu else 1, plugins=plugins)
+        index = own_device.index  # the tasks of a sweep may all see every GPU
+        fabric = Fabric(accelerator=accelerator, devices=[index] if index else 1, plugins=plugins)
         fabric.launch()
         return fabric
 
     # A process of torchrun or srun may see no GPU but its own, so Lightning must not look for those of the others.
     own_devices = None
     if launch := cluster.external_launch():
-        own_device = choose_device(None if accelerator == "cuda" else accelerator)
         own_devices = [own_device] * max(devices, launch.local_rank + 1)  # Lightning indexes them by local rank
 
     # Connect the processes. DDP leaves buffers alone: methods accumulate statistics in them, and reduce those.
@@ -110,13 +110,42 @@ def make_fabric(settings: EngineSettings) -> Fabric:
     return fabric
 
 
+def training_device(settings: EngineSettings) -> torch.device:
+    """Return the device that this process trains on, after checking that this machine has the devices of the run.
+
+    Raises:
+        ValueError: There are too few devices, or this build of torch cannot use one of them.
+        RuntimeError: Another job has filled the GPU.
+    """
+    if shortage := gpu_shortage(settings):
+        raise ValueError(shortage)
+    accelerator = choose_accelerator(settings)
+    if accelerator != "cuda":
+        return checked_device(accelerator)
+
+    own_device = checked_device(own_gpu())
+    devices, _ = cluster.devices_and_nodes(settings, accelerator)
+    for index in range(1, min(devices, torch.cuda.device_count())):  # a node may have cards of several kinds
+        if problem := gpu_problem(index):
+            raise ValueError(f"{problem}. Or leave this GPU out of CUDA_VISIBLE_DEVICES")
+    return own_device
+
+
+def gpu_shortage(settings: EngineSettings) -> str | None:
+    """Say so if this machine has GPUs, but fewer than the run would start processes for."""
+    devices, _ = cluster.devices_and_nodes(settings, "cuda")
+    visible = torch.cuda.device_count()
+    if cluster.external_launch() or not 0 < visible < devices or choose_accelerator(settings) != "cuda":
+        return None
+    return (
+        f"the run is set up for {devices} GPUs, but this machine has {visible}; add engine.devices={visible}, which "
+        "keeps the batch size"
+    )
+
+
 def choose_accelerator(settings: EngineSettings) -> str:
-    """Return the device type of a run; `auto` prefers CUDA, then MPS, then the CPU."""
-    if settings.accelerator != "auto":
-        return settings.accelerator
-    if torch.cuda.is_available():
-        return "cuda"
-    return "mps" if torch.backends.mps.is_available() else "cpu"
+    """Return the device type of a run; `auto` prefers a usable CUDA GPU, then MPS, then the CPU."""
+    return default_device().type if settings.accelerator == "auto" else settings.accelerator
 
 
 def choose_precision(settings: EngineSettings, accelerator: str) -> Literal["fp32", "bf16", "fp16"]:
@@ -128,7 +157,8 @@ def choose_precision(settings: EngineSettings, accelerator: str) -> Literal["fp3
 
 def processes_wanted(settings: EngineSettings) -> int:
     """Return the world size of a run: the number of processes on all nodes."""
-    devices, nodes = cluster.devices_and_nodes(settings, choose_accelerator(settings))
+    counts_gpus = settings.devices == "auto"  # or they need not be examined, as on the login node of a cluster
+    devices, nodes = cluster.devices_and_nodes(settings, choose_accelerator(settings) if counts_gpus else "cpu")
     return devices * nodes
 
 

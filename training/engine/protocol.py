@@ -4,16 +4,18 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, ClassVar, Literal, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, runtime_checkable
 
 import torch
-from lightning_fabric import Fabric
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from transformers import PreTrainedModel
 
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.engine.settings import EngineSettings
+
+if TYPE_CHECKING:  # importing Lightning has a side effect, which `cluster` undoes
+    from lightning_fabric import Fabric
 
 Batch = Mapping[str, Any]
 

@@ -70,11 +70,12 @@ class StepMemory:
 
 def how_to_save_memory(*, divisible: bool) -> str:
     """Say what to do if the smallest pass does not fit."""
+    if_shared = "If another job fills the GPU, choose another with CUDA_VISIBLE_DEVICES"
     if divisible:
-        return "use a smaller network or smaller crops"
+        return f"use a smaller network or smaller crops. {if_shared}"
     return (
         "it is not divided automatically with BatchNorm, CUDA graphs, or losses that relate its samples. Use more "
-        "GPUs, or set engine.accumulate, which computes such statistics on fewer samples"
+        f"GPUs, or set engine.accumulate, which computes such statistics on fewer samples. {if_shared}"
     )
 
 

@@ -6,9 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass
 from pathlib import Path
 
-import torch
-
 from midway_hub.training.configuration.text import ConfigError
+from midway_hub.training.engine.processes import choose_accelerator, gpu_shortage
 from midway_hub.training.engine.resources import format_gib
 from midway_hub.training.report.record import read_run
 from midway_hub.training.runs.chain import check_export, check_stages, configure
@@ -49,6 +48,7 @@ class ChainForecast:
     job: HostNeeds  # for all that remain
     free_disk: int  # bytes, where the chain writes
     differences: Sequence[str]  # from the paper, which will make scores not comparable
+    gpu_shortage: str | None  # why this machine cannot run the remaining stages
 
     def rows(self) -> list[tuple[str, ...]]:
         return [stage.cells() for stage in self.stages]
@@ -61,7 +61,10 @@ class ChainForecast:
             "node. Each stage fits its passes to the GPU's memory when it starts."
         )
         yield from (f"Scores will not be comparable: {difference}." for difference in self.differences)
-        yield "The chain can run with these data and settings. Nothing was trained."
+        if self.gpu_shortage:
+            yield f"The chain cannot run here as it is: {self.gpu_shortage}. Nothing was trained."
+        else:
+            yield "The chain can run with these data and settings. Nothing was trained."
 
 
 def chain_needs(chain: Chain, out: Path, scale: str | None, overrides: Sequence[str], *, gpus: bool) -> HostNeeds:
@@ -83,7 +86,7 @@ def forecast_chain(chain: Chain, out: Path, scale: str | None, overrides: Sequen
     """
     chain, folders, _ = configure(chain, out, scale, overrides)
     stages = {name: folder for name, folder in folders.items() if isinstance(folder, TrainingStage)}
-    gpus = torch.cuda.is_available() or any(stage.training.engine.accelerator == "cuda" for stage in stages.values())
+    gpus = any(choose_accelerator(stage.training.engine) == "cuda" for stage in stages.values())
     job = _job_needs(folders, gpus=gpus)
     _check_folder(chain, out, folders, with_data=True)
     results = ChainResults(chain, out, folders, scale)
@@ -104,7 +107,9 @@ def forecast_chain(chain: Chain, out: Path, scale: str | None, overrides: Sequen
     if scale is None:
         differences += [difference for forecast in forecasts for difference in forecast.differences]
     existing = next(path for path in (out.absolute(), *out.absolute().parents) if path.exists())
-    return ChainForecast(forecasts, job, shutil.disk_usage(existing).free, differences)
+    shortages = (gpu_shortage(stage.training.engine) for stage in stages.values() if not stage.finished)
+    shortage = next(filter(None, shortages), None)
+    return ChainForecast(forecasts, job, shutil.disk_usage(existing).free, differences, shortage)
 
 
 def _forecast_stage(

@@ -8,10 +8,9 @@ from midway_hub import registry
 from midway_hub._utils.files.changes import as_json, differences
 from midway_hub._utils.files.json import read_json, write_json
 from midway_hub._utils.progress import told
-from midway_hub.models.running.devices import checked_device
 from midway_hub.models.storage.resolving import resolve
 from midway_hub.training.data import mixed_clips
-from midway_hub.training.engine.processes import choose_accelerator
+from midway_hub.training.engine.processes import training_device
 from midway_hub.training.engine.run_directory import CONFIG, stored_config
 from midway_hub.training.engine.run_log import check_writers
 from midway_hub.training.engine.settings import refuse_changes
@@ -114,9 +113,9 @@ class TrainingStage:
             refuse_changes(changes, _SAMPLING_KEYS, what="dataset", where=self.folder, remedy=REMEDY)
 
     def check_machine(self) -> None:
-        """Check that this machine has the stage's device, and fetch its initial weights."""
+        """Check that this machine has the stage's devices, and fetch its initial weights."""
         run = self.training
-        checked_device(choose_accelerator(run.engine))
+        training_device(run.engine)
         start = run.config.start
         if start.weights and not (self._follows or run.resumes or registry.is_encoder(start.weights)):
             resolve(start.weights, revision=start.revision)

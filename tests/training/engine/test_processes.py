@@ -9,6 +9,7 @@ import pytest
 import safetensors.torch
 import torch
 from engine_job import Job, run
+from gpu_machines import imitate_gpus
 from locations import MODULES
 from processes import run_python
 from torch import nn
@@ -61,10 +62,7 @@ def test_tasks_of_a_sweep_train_independently(monkeypatch, tmp_path):
 def test_task_of_a_sweep_takes_its_own_gpu(monkeypatch):
     for name, value in {**FOUR_TASKS, "SLURM_STEP_ID": "0", "SLURM_PROCID": "2", "SLURM_LOCALID": "2"}.items():
         monkeypatch.setenv(name, value)
-    answers = {"is_available": True, "device_count": 4, "set_device": None, "get_device_capability": (7, 0)}
-    for name, answer in answers.items():
-        monkeypatch.setattr(torch.cuda, name, lambda *_, answer=answer: answer)
-    monkeypatch.setattr("midway_hub.training.engine.processes.checked_device", torch.device)
+    imitate_gpus(monkeypatch, *["T4"] * 4)
     assert make_fabric(EngineSettings(accelerator="cuda", devices=1)).device == torch.device("cuda", 2)
 
 
@@ -89,9 +87,7 @@ def test_world_size_follows_the_launcher(monkeypatch, environment, processes):
 def test_srun_task_trains_on_its_gpu(monkeypatch, visible_gpus, index):
     for name, value in {**FOUR_TASKS, "SLURM_STEP_ID": "0", "SLURM_PROCID": "2", "SLURM_LOCALID": "2"}.items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: visible_gpus)
-    monkeypatch.setattr("midway_hub.training.engine.processes.checked_device", torch.device)
+    imitate_gpus(monkeypatch, *["T4"] * visible_gpus)
     monkeypatch.setattr("lightning_fabric.Fabric.launch", lambda fabric: None)
     with preserved_numerics():
         fabric = make_fabric(EngineSettings(accelerator="cuda"))
