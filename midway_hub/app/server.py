@@ -5,6 +5,7 @@ import ipaddress
 import os
 import socket
 import tempfile
+import warnings
 import webbrowser
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 
 
 MIN_GRADIO = "6.34"
+GRADIO_DEPRECATIONS = "The `(docs|redoc)_url` parameter is deprecated"  # Gradio always passes these to FastAPI
 QUICK_THREADS = 40  # for all events but long computations, which is Gradio's default
 SYSTEM_FONTS = ["system-ui", "Segoe UI", "Roboto", "Helvetica Neue", "Noto Sans", "Arial", "sans-serif"]
 SYSTEM_MONO = ["ui-monospace", "SFMono-Regular", "Menlo", "Consolas", "monospace"]
@@ -75,6 +77,8 @@ def serve(
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="midway-hub-app-")))
         stack.enter_context(_environment(GRADIO_TEMP_DIR=str(folder / "transfers"), GRADIO_ANALYTICS_ENABLED="False"))
         stack.enter_context(log_warnings_once())  # a clip warns whenever it is opened, which every result does
+        stack.enter_context(warnings.catch_warnings())
+        warnings.filterwarnings("ignore", GRADIO_DEPRECATIONS)
         stopped = stack.enter_context(stop_signals())
         from midway_hub.app.access import Access
         from midway_hub.app.page import build_page

@@ -86,9 +86,10 @@ def test_exposed_app_keeps_its_token(monkeypatch, exposed, has_token):
 
 
 @pytest.mark.whole
-def test_printed_address_has_the_token(tmp_path, monkeypatch):
+def test_start_prints_the_token_and_no_deprecations(tmp_path, monkeypatch, capfd):
     pytest.importorskip("gradio")
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     with serving(tmp_path) as (address, _):
         assert requests.get(address).ok
         assert requests.get(address.partition("?")[0]).status_code == 401
+    assert "deprecated" not in capfd.readouterr().err
