@@ -172,9 +172,13 @@ class VideoClip(Clip):
         start, *_, end = self.times_of(numbers)
         return Sound(self.path, start=self._start_time + start, duration=end - start)
 
-    def find_motion(self, length: int) -> int:
-        """Return the start of a part of `length` frames with much motion, though not the most, and no cut inside."""
-        starts = evenly_spaced(max(1, len(self) - length + 1), PROBES)
+    def find_motion(self, length: int, remaining: int = 0) -> int:
+        """Return the start of a part of `length` frames with much motion, though not the most, and no cut inside.
+
+        Args:
+            remaining: Minimum number of frames from that start to the clip's end.
+        """
+        starts = evenly_spaced(max(1, len(self) - max(length, remaining) + 1), PROBES)
         ranked = sorted(starts, key=lambda start: self._motion(start, min(start + length, len(self)) - 1))
         return ranked[int(MOTION_QUANTILE * len(ranked))]
 

@@ -19,13 +19,18 @@ from midway_hub.media.video.timing import Timing
 Place = tuple[float, float]  # a point as fractions of a frame's width and height, from the top left
 
 PAIRS = 12  # pairs of frames in an excerpt, by default
+MAX_LENGTH = 240  # frames of one result of the web app
 PREVIEW_SIDE = 360  # maximum short side in pixels of an excerpt's frames, by default
 PROBE_SIDE = 240  # maximum short side in pixels at which motion and corners are measured
 
 
-def choose_moment(net: mh.MidwayNetwork, clip: VideoClip) -> Moment:
-    """Choose a clip's first frame and gaps, so that motion is visible, but not too large for the network."""
-    source = clip.find_motion(PAIRS + 1)
+def choose_moment(net: mh.MidwayNetwork, clip: VideoClip, *, remaining: int = 0) -> Moment:
+    """Choose a clip's first frame and gaps, so that motion is visible, but not too large for the network.
+
+    Args:
+        remaining: Minimum number of frames from the first frame to the clip's end.
+    """
+    source = clip.find_motion(PAIRS + 1, remaining)
     speed = 0.0
     if has_flow(net):
         frames = [reduced(frame, PROBE_SIDE) for frame in clip.frames(range(source, source + 2))]
@@ -34,7 +39,7 @@ def choose_moment(net: mh.MidwayNetwork, clip: VideoClip) -> Moment:
     gap = _frames_to_move(clip, speed, distance=0.01, max_seconds=0.2)
     target_gap = _frames_to_move(clip, speed, distance=0.2, max_seconds=0.4)
     if gap > 1:
-        source = clip.find_motion(PAIRS * gap + 1)
+        source = clip.find_motion(PAIRS * gap + 1, remaining)
     return Moment(source=max(0, min(source, len(clip) - 1 - target_gap)), gap=gap, target_gap=target_gap)
 
 

@@ -11,6 +11,7 @@ from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.warnings import collect_warnings
 from midway_hub.app import html, results, tabs
 from midway_hub.app.clips import SampleClip
+from midway_hub.app.excerpts import MAX_LENGTH
 from midway_hub.app.session import Model, Models, PageOptions, Session, Sessions
 from midway_hub.app.tabs import Context, clamped, steps
 from midway_hub.app.work import UPLOAD, StoppedError
@@ -23,7 +24,6 @@ INTRO = (
     "Segmentation, flow, tracks and motion latents from one network. Upload a video, or explore the sample clip. "
     "The default model has heads that were trained with labels, and is not the paper's."
 )
-MAX_LENGTH = 240  # frames of one result
 TRANSFERS_LIVE = 600  # seconds after which Gradio deletes its copies of transferred files
 TAKE_LAST_UPLOAD = (
     "() => { const name = sessionStorage.getItem('mw-upload'); sessionStorage.removeItem('mw-upload'); return name; }"

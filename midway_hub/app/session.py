@@ -261,7 +261,9 @@ class Session:
             clip, film = self.uploads.take(files, progress, names)
             try:
                 if isinstance(clip, VideoClip):
-                    clip.moment = excerpts.choose_moment(self.model.net, clip)
+                    # Its user can ask for more frames than the first results cover.
+                    remaining = min(excerpts.MAX_LENGTH, len(clip) // 2)
+                    clip.moment = excerpts.choose_moment(self.model.net, clip, remaining=remaining)
             except BaseException:
                 self.uploads.discard(clip)
                 raise

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 import torch
-from app_frames import SIZE
+from app_frames import SIZE, textures
 from tiny_networks import make_minimal_net
 
 from midway_hub._utils.device_lock import device_lock
@@ -16,6 +16,7 @@ from midway_hub.app.clips import Limits, Moment, VideoClip
 from midway_hub.app.session import Model, Models, Session, Sessions
 from midway_hub.app.work import UPLOAD, StoppedError
 from midway_hub.inference.core.models import get_model
+from midway_hub.media.video.writer import write_video
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import TOY_MODEL
 from midway_hub.training.data.segmentation import coco_panoptic
@@ -83,6 +84,21 @@ def test_another_upload_deletes_the_one_before(session, video):
     assert not first.exists()
     assert session.clip.path.exists()
     assert len(list(session.clip.frames([0]))) == 1
+
+
+@pytest.mark.whole
+@pytest.mark.parametrize(
+    ("count", "speed", "remaining"),
+    [(289, 8, 144), (289, 0, 144), (60, 8, 30), (600, 8, 240), (10, 8, 10)],
+    ids=["289 frames", "calm", "short", "long", "shorter than a result"],
+)
+def test_upload_opens_with_enough_frames_left(session, tmp_path, monkeypatch, count, speed, remaining):
+    monkeypatch.setattr(VideoClip, "_motion", lambda clip, start, last: start)  # the later, the more
+    session.uploads.limits = Limits()
+    write_video(tmp_path / "mine.mp4", textures([speed * (n % 2) for n in range(count)], (32, 48)), fps=30)
+    session.open_uploaded([tmp_path / "mine.mp4"], no_progress)
+    assert (session.gap > 1) == (speed == 0)
+    assert count - session.source >= remaining
 
 
 def test_leaving_deletes_what_was_uploaded(video, pico, tmp_path):
