@@ -113,7 +113,7 @@ def tracks(session: Session, progress: Progress, method: str | None, length: flo
     """Show the tracks of the points that the user clicked, or else of some that are chosen automatically."""
     with session.lock:
         settings, model = session.snapshot()
-        points = list(session.points)
+        points = list(session.points.current)
     clip = settings.clip
     numbers = settings.numbers(length)
 
@@ -144,15 +144,14 @@ def objects(session: Session, progress: Progress, length: float) -> str:
     """Follow the objects that the user selected. All files but the video have the clip's original size."""
     with session.lock:
         settings, model = session.snapshot()
-        masks = list(session.selection.masks) if session.selection else []
-        prompts = list(session.selection.prompts) if session.selection else []
+        selected = session.objects
     clip = settings.clip
     numbers = settings.numbers(length)
-    if not masks:
+    if not selected:
         return html.note("Click an object in the start frame.")
     tracker = mh.ObjectTracker(model.net)
-    for mask in masks:
-        tracker.add(mask=mask)
+    for each in selected:
+        tracker.add(mask=each.mask)
     last_visible = dict.fromkeys(tracker.ids, numbers[0])
 
     with session.uploads.result_folder("objects") as folder:
@@ -181,11 +180,11 @@ def objects(session: Session, progress: Progress, length: float) -> str:
         for writer in writers:
             writer.write()
     lost = {object_id: number for object_id, number in last_visible.items() if number != numbers[-1]}
-    words = f"Objects visible at the end of {len(numbers)} frames: {len(masks) - len(lost)} of {len(masks)}. "
+    words = f"Objects visible at the end of {len(numbers)} frames: {len(selected) - len(lost)} of {len(selected)}. "
     words += f"{excerpts.describe_frames(numbers)} "
     words += "The cut-out, boxes and masks have the clip's size, {}×{}. ".format(*clip.original_size)
     words += capabilities.synthetic_note(model.name)
-    lines = settings.command("propagate", points=[*map(clicks_text, prompts)], cutout=True)
+    lines = settings.command("propagate", points=[clicks_text(each.prompt) for each in selected], cutout=True)
     files = {"Video": video, "Cut-out": cutout, **files}
     body = _lost_note(lost) + html.video(video, words, plays=True)
     return _result(model.name, words, body, files, lines, settings.purpose)
@@ -198,8 +197,8 @@ def _lost_note(lost: dict[int, int]) -> str:
     which = " ".join(f"Object {object_id} was lost after frame {number}." for object_id, number in lost.items())
     return html.note(
         f"{which} Unless it is hidden or has left, the click may have selected only a small part of it. Choose "
-        f"“{ADD_PART}” and click on the rest, or put a box around it: --box X0,Y0,X1,Y1 in place of --points in the "
-        "command below.",
+        f"that object and “{ADD_PART}”, and click on the rest. Or put a box around it: --box X0,Y0,X1,Y1 in place of "
+        "--points in the command below.",
         "warn",
     )
 

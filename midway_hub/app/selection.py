@@ -1,7 +1,6 @@
 """The objects that a user of the web app selects by clicks in one frame."""
 
-import threading
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
@@ -9,6 +8,7 @@ from PIL import Image
 
 from midway_hub._utils.device_lock import device_lock
 from midway_hub.app.excerpts import Place, to_pixels
+from midway_hub.app.history import History
 from midway_hub.tracking.objects.prompts import Prompt, PromptSegmenter
 from midway_hub.tracking.objects.protocols import overlay_objects
 from midway_hub.tracking.regions import as_image
@@ -18,46 +18,92 @@ SAME_OBJECT = 0.5  # intersection over union above which two masks are of one ob
 
 # What a click does
 NEW_OBJECT = "selects a new object"
-ADD_PART = "adds to the last one"
+ADD_PART = "adds to the chosen object"
 REMOVE_PART = "removes from it"
 
 
+@dataclass(frozen=True, eq=False)
+class SelectedObject:
+    """The clicks on an object, and the mask (H, W) bool that they select."""
+
+    prompt: Prompt
+    mask: np.ndarray
+
+
+@dataclass(frozen=True)
+class _State:
+    objects: tuple[SelectedObject, ...] = ()
+    chosen: int | None = None
+
+
 class Selection:
-    """Clicks in a frame, as one of the `prompts` per object, and the `masks` (H, W) bool that they select."""
+    """The objects in a frame, which are numbered from 1. After an error, the selection is as it was."""
 
     def __init__(self, frame: Image.Image, device: torch.device, *, offline: bool) -> None:
-        self.masks: list[np.ndarray] = []
-        self.prompts: list[Prompt] = []
+        self._history = History(_State())
         self._frame = frame
         self._device = device
-        self._segment = PromptSegmenter(as_image(np.asarray(frame)), device, offline=offline)
-        self._lock = threading.Lock()
+        self._segmenter = PromptSegmenter(as_image(np.asarray(frame)), device, offline=offline)
+
+    @property
+    def objects(self) -> tuple[SelectedObject, ...]:
+        return self._history.current.objects
+
+    @property
+    def chosen(self) -> int | None:
+        """The number of the object that a click corrects: the newest, until another is chosen."""
+        return self._history.current.chosen
+
+    def choose(self, number: int | None) -> None:
+        """Choose the object that a click corrects. A number that no longer exists changes nothing."""
+        if number in range(1, len(self.objects) + 1):
+            self._history.current = _State(self.objects, number)
 
     def click(self, position: Place, action: str) -> None:
-        """Select an object that is new, or change the last one. After an error, the selection is as it was."""
+        """Select a new object, or correct the chosen one.
+
+        Raises:
+            ValueError: The click cannot do that.
+        """
         point = to_pixels([position], self._frame.size)
-        with self._lock, device_lock(self._device):
-            if action == NEW_OBJECT or not self.prompts:
-                prompt = Prompt(points=point)
-                mask = self._segment(prompt)
-                if any((mask & other).sum() > SAME_OBJECT * (mask | other).sum() for other in self.masks):
-                    return
-                if len(self.masks) == MAX_OBJECTS:
-                    raise ValueError(f"You can select up to {MAX_OBJECTS} objects. Clear them to select others.")
-                self.masks.append(mask)
-                self.prompts.append(prompt)
-            else:
-                last = self.prompts[-1]
-                if action == ADD_PART:
-                    prompt = replace(last, points=np.vstack([last.points, point]))
-                else:
-                    prompt = replace(last, exclude=point if last.exclude is None else np.vstack([last.exclude, point]))
-                self.masks[-1] = self._segment(prompt)
-                self.prompts[-1] = prompt
+        self._history.change(self._with_new(point) if action == NEW_OBJECT else self._corrected(point, action))
+
+    def clear(self) -> None:
+        self._history.change(_State())
+
+    def undo(self) -> None:
+        """Take back the last `click` or `clear`."""
+        self._history.undo()
 
     def draw(self) -> Image.Image:
         """Draw the masks over the frame, small ones on top."""
         labels = np.zeros(self._frame.size[::-1], np.uint8)
-        for object_id, mask in sorted(enumerate(self.masks, start=1), key=lambda item: -item[1].sum()):
-            labels[mask] = object_id
+        for number, each in sorted(enumerate(self.objects, start=1), key=lambda item: -item[1].mask.sum()):
+            labels[each.mask] = number
         return overlay_objects(np.asarray(self._frame), labels)
+
+    def _with_new(self, point: np.ndarray) -> _State:
+        new = self._segment(Prompt(points=point))
+        for number, other in enumerate(self.objects, start=1):
+            if (new.mask & other.mask).sum() > SAME_OBJECT * (new.mask | other.mask).sum():
+                raise ValueError(f"That is object {number}, which is selected already.")
+        if len(self.objects) == MAX_OBJECTS:
+            raise ValueError(f"You can select up to {MAX_OBJECTS} objects. Undo or clear them to select others.")
+        return _State((*self.objects, new), chosen=len(self.objects) + 1)
+
+    def _corrected(self, point: np.ndarray, action: str) -> _State:
+        if self.chosen is None:
+            raise ValueError(f"There is no object to correct yet. Choose “{NEW_OBJECT}”, and click one first.")
+
+        objects = list(self.objects)
+        prompt = objects[self.chosen - 1].prompt
+        if action == ADD_PART:
+            prompt = replace(prompt, points=np.vstack([prompt.points, point]))
+        else:
+            prompt = replace(prompt, exclude=point if prompt.exclude is None else np.vstack([prompt.exclude, point]))
+        objects[self.chosen - 1] = self._segment(prompt)
+        return _State(tuple(objects), self.chosen)
+
+    def _segment(self, prompt: Prompt) -> SelectedObject:
+        with device_lock(self._device):
+            return SelectedObject(prompt, self._segmenter(prompt))

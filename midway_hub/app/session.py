@@ -17,12 +17,13 @@ from midway_hub._utils.progress import Progress
 from midway_hub.app import capabilities, excerpts
 from midway_hub.app.clips import Clip, DamagedVideoError, Limits, Uploads, VideoClip
 from midway_hub.app.commands import Settings
+from midway_hub.app.history import History
 from midway_hub.app.html import commands, note
 from midway_hub.app.live import FrameSource
 from midway_hub.app.live.scaling import INPUT_SIDE
 from midway_hub.app.live.session import LiveSession
-from midway_hub.app.selection import Selection
-from midway_hub.app.work import UPLOAD, Scheduler, Work, WorkQueue, stoppable
+from midway_hub.app.selection import SelectedObject, Selection
+from midway_hub.app.work import UPLOAD, Scheduler, StoppedError, Work, WorkQueue, stoppable
 from midway_hub.inference.core.models import Device, get_model
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FLOW_MODEL, RegisteredName, get_entry, list_models
@@ -187,25 +188,31 @@ class Session:
     Attributes:
         film: A file of the clip that browsers play, if any.
         lock: Held during changes, which are quick.
+        editing: Held while the selected objects are changed and drawn, which can take seconds.
         works: Running computations on the current clip, frames and model; changing these cancels them.
         target_gap: Frames from the source frame to the target of the correspondence.
         place: Query point of the correspondence, as shares of the frame's width and height.
         points: Query points of the tracks.
         selection: The objects that were clicked in the source frame, if any.
+        cleared: By kind, a sentence on why a tab's points or objects are gone, until the user selects others.
         shown: By kind, what each tab shows. A tab without an entry computes its result when it is open.
     """
 
     source: int
-    selection: Selection | None
 
     def __init__(self, clip: VideoClip, model: Model, uploads: Uploads, scheduler: Scheduler | None = None) -> None:
         self.model = model
         self.uploads = uploads
         self.lock = threading.RLock()
+        self.editing = threading.Lock()
         self.works = WorkQueue(scheduler or Scheduler())
         self.live = LiveSession()
+        self.points: History[tuple[excerpts.Place, ...]] = History(())
+        self.selection: Selection | None = None
+        self.cleared: dict[str, str] = {}
         self.shown: dict[str, TabState] = {}
         self._opening = threading.Lock()
+        self._last_asked = model.name
         self._level: int | None = None
         self._open(clip, clip.path)
 
@@ -283,8 +290,7 @@ class Session:
             self.interrupt()
             source = min(max(0, int(source)), len(self.clip) - 2)
             if source != self.source:
-                self.points.clear()
-                self.selection = None
+                self._clear_marks("the start frame changed")
             self.source = source
             self.gap = min(max(1, int(gap)), len(self.clip) - 1)
 
@@ -311,6 +317,12 @@ class Session:
         """What results depend on."""
         return self.clip, self.model.name, self.source, self.gap
 
+    @property
+    def objects(self) -> tuple[SelectedObject, ...]:
+        """The objects to follow."""
+        selection = self.selection
+        return selection.objects if selection else ()
+
     def put_place(self, place: excerpts.Place) -> None:
         self.place = place
 
@@ -321,12 +333,20 @@ class Session:
 
     def _open(self, clip: Clip, film: Path | None) -> None:
         self.interrupt()
+        self.cleared.clear()
+        self._clear_marks("a clip was opened")
         self.clip, self.film = clip, film
         self.source, self.gap, self.target_gap = clip.moment.source, clip.moment.gap, clip.moment.target_gap
         self.place = clip.moment.queries[0] if clip.moment.queries else (0.5, 0.5)
-        self.points: list[excerpts.Place] = []
-        self.selection = None
         self.shown.clear()  # the files of earlier results are deleted with their clip
+
+    def _clear_marks(self, cause: str) -> None:
+        """Clear the points and objects, which belong to one frame, and note why."""
+        for kind, name, marks in (("tracks", "points", self.points.current), ("objects", "objects", self.objects)):
+            if marks:
+                self.cleared[kind] = f"The {name} that you selected in frame {self.source} were cleared when {cause}."
+        self.points = History(())
+        self.selection = None
 
 
 class Sessions:

@@ -28,6 +28,7 @@ from midway_hub.registry import best_first, offline_flow_models
 
 OVERVIEW = "overview"
 LIVE = "live"
+TRACKS = "tracks"
 OBJECTS = "objects"
 CORRESPONDENCE = "correspondence"
 AUTOMATIC = "automatic"
@@ -38,6 +39,8 @@ CANCELLED = "Cancelled."
 EXPIRED = "The server no longer has this page's video and settings, as after a restart. Reload the page."
 PLAY = "const play = () => element.querySelector('video')?.play(); watch('value', play); play();"
 """Starts videos, since browsers do not autoplay those that scripts insert."""
+EVERY_CLICK: dict[str, Any] = {"show_progress": "hidden", "trigger_mode": "multiple"}
+"""By default, Gradio drops an event while the one before it is being answered."""
 
 Compute = Callable[..., str]
 """Computes the HTML of a result from a session, progress calls, and the values of its options."""
@@ -189,13 +192,6 @@ def steps(progress: gr.Progress) -> Progress:
 
 def build(context: Context, models: Models, start: Session, live: LiveOptions) -> None:
     """Add all tabs; `start` is the session that a new user sees."""
-
-    def clear_points(request: gr.Request) -> str:
-        session = context.session(request)
-        session.points.clear()
-        session.shown.pop("tracks", None)
-        return draw_points(session)
-
     length = context.length
     with gr.Tab("Overview", id=OVERVIEW) as tab:
         is_ready = (OVERVIEW,) in context.sessions.ready
@@ -211,19 +207,8 @@ def build(context: Context, models: Models, start: Session, live: LiveOptions) -
                 False, label="Show occlusions in red", info="Pixels hidden in the next frame", elem_id="mw-occlusion"
             )
         context.result(tab, "flow", results.flow, [estimator, occlusion, length])
-    with gr.Tab("Tracks", id="tracks") as tab:
-        gr.Markdown(
-            f"**Point tracks.** Click up to {MAX_POINTS} points in the start frame. A faint cross marks a point that "
-            "is hidden or lost."
-        )
-        with gr.Row():
-            with gr.Column():
-                method = gr.Radio([AUTOMATIC, *METHODS], value=AUTOMATIC, label="Tracking method")
-                clear = gr.Button("Clear points", size="sm", elem_id="mw-tracks-clear")
-                picker, clicked = _picker(context, start, "tracks", draw_points, add_point)
-                cleared = clear.click(clear_points, None, picker, show_progress="hidden")
-            with gr.Column():
-                context.result(tab, "tracks", results.tracks, [method, length], after=[clicked, cleared])
+    with gr.Tab("Tracks", id=TRACKS) as tab:
+        _tracks(context, tab, start)
     with gr.Tab("Objects", id=OBJECTS) as tab:
         _objects(context, tab, start, offline=models.offline)
     with gr.Tab("Latents", id="latents") as tab:
@@ -282,33 +267,77 @@ def _lacking_note(model: Model, names: Sequence[str]) -> str:
     return html.note(f"{model.name} has no class {quoted}.", "warn") if names else ""
 
 
-def _picker(
-    context: Context,
-    start: Session,
-    kind: str,
-    draw: Callable[[Session], str],
-    put: Callable[[Session, excerpts.Place], None],
-) -> tuple[gr.HTML, Any]:
-    """Add the start frame to select points in; returns it, and the event of a selection."""
-    shown = gr.HTML(draw(start), elem_id=f"mw-{kind}-source", js_on_load=PICKER)
+# -- tabs that take clicks ---------------------------------------------------------------------------------------------
+
+
+def _picker(context: Context, start: Session, kind: str, draw: Callable[[Session], str]) -> gr.HTML:
+    """Add the start frame to click in."""
 
     def show(request: gr.Request) -> str:
         return draw(context.session(request))
 
-    def select(request: gr.Request, event: gr.EventData) -> str:
-        session = context.session(request)
-        try:
-            put(session, (float(event._data["x"]), float(event._data["y"])))
-        except ValueError as error:
-            return session.error(error) + draw(session)
-        session.shown.pop(kind, None)
-        return draw(session)
+    picker = gr.HTML(draw(start), elem_id=f"mw-{kind}-source", js_on_load=PICKER)
+    context.changed.change(show, None, picker, show_progress="hidden")
+    return picker
 
-    context.changed.change(show, None, shown, show_progress="hidden")
-    return shown, shown.select(select, None, shown, show_progress="hidden", trigger_mode="multiple")
+
+def _position(event: gr.EventData) -> excerpts.Place:
+    """Return the point that `picker.js` reports."""
+    return float(event._data["x"]), float(event._data["y"])
+
+
+def _edit(session: Session, kind: str, change: Callable[[], None]) -> str:
+    """Change what is selected in a tab, which outdates its result. Returns the HTML of an error, if there is one."""
+    try:
+        change()
+    except html.FAILURES as error:
+        return session.error(error)
+    session.shown.pop(kind, None)
+    session.cleared.pop(kind, None)
+    return ""
+
+
+def _tracks(context: Context, tab: gr.Tab, start: Session) -> None:
+    def edit(request: gr.Request, change: Callable[[Session], None]) -> str:
+        session = context.session(request)
+        with session.lock:
+            error = _edit(session, TRACKS, partial(change, session))
+        return error + draw_points(session)
+
+    def click(request: gr.Request, event: gr.EventData) -> str:
+        return edit(request, lambda session: add_point(session, _position(event)))
+
+    def undo(request: gr.Request) -> str:
+        return edit(request, lambda session: session.points.undo())
+
+    def clear(request: gr.Request) -> str:
+        return edit(request, lambda session: session.points.change(()))
+
+    gr.Markdown(
+        f"**Point tracks.** Click up to {MAX_POINTS} points in the start frame. A faint cross marks a point that "
+        "is hidden or lost."
+    )
+    with gr.Row():
+        with gr.Column():
+            method = gr.Radio([AUTOMATIC, *METHODS], value=AUTOMATIC, label="Tracking method")
+            with gr.Row():
+                undo_button = gr.Button("Undo", size="sm", elem_id="mw-tracks-undo", min_width=130)
+                clear_button = gr.Button("Clear points", size="sm", elem_id="mw-tracks-clear", min_width=130)
+            picker = _picker(context, start, TRACKS, draw_points)
+        edits = [
+            picker.select(click, None, picker, **EVERY_CLICK),
+            undo_button.click(undo, None, picker, **EVERY_CLICK),
+            clear_button.click(clear, None, picker, **EVERY_CLICK),
+        ]
+        with gr.Column():
+            context.result(tab, TRACKS, results.tracks, [method, context.length], after=edits)
 
 
 def _correspondence(context: Context, tab: gr.Tab, start: Session) -> None:
+    def move_query(request: gr.Request, event: gr.EventData) -> str:
+        session = context.session(request)
+        return _edit(session, CORRESPONDENCE, partial(session.put_place, _position(event))) + draw_query(session)
+
     def distance_slider(session: Session) -> dict[str, Any]:
         last = len(session.clip) - 1
         return {"maximum": max(2, last), "value": session.target_gap, "interactive": last > 1}
@@ -341,11 +370,12 @@ def _correspondence(context: Context, tab: gr.Tab, start: Session) -> None:
     )
     with gr.Row():
         with gr.Column(scale=2):
-            _, clicked = _picker(context, start, CORRESPONDENCE, draw_query, Session.put_place)
+            picker = _picker(context, start, CORRESPONDENCE, draw_query)
             label = "Frames to the later frame"
             distance = gr.Slider(1, step=1, buttons=[], label=label, elem_id="mw-distance", **distance_slider(start))
             level = gr.Radio(label="Level, from coarse to fine", elem_id="mw-level", **level_choice(start))
         quiet: dict[str, Any] = {"preprocess": False, "show_progress": "hidden", "trigger_mode": "always_last"}
+        clicked = picker.select(move_query, None, picker, **EVERY_CLICK)
         moved = distance.input(choose_distance, distance, None, **quiet)
         chosen = level.input(choose_level, level, None, **quiet)
         context.changed.change(adapt, None, distance, show_progress="hidden")
@@ -354,48 +384,71 @@ def _correspondence(context: Context, tab: gr.Tab, start: Session) -> None:
             context.result(tab, CORRESPONDENCE, results.correspondence, after=[clicked, moved, chosen])
 
 
-# -- objects -----------------------------------------------------------------------------------------------------------
-
-
 def _objects(context: Context, tab: gr.Tab, start: Session, *, offline: bool) -> None:
-    def show(request: gr.Request) -> str:
-        return draw_objects(context.session(request))
-
-    def select(action: str, request: gr.Request, event: gr.EventData) -> str:
-        session = context.session(request)
-        session.interrupt(OBJECTS)
+    def selection_of(session: Session) -> Selection:
         with session.lock:
             if session.selection is None:
                 frame = next(session.clip.originals([session.source]))
                 session.selection = Selection(frame, session.model.net.device, offline=offline)
-            selection = session.selection
-        try:
-            selection.click((float(event._data["x"]), float(event._data["y"])), action)
-        except html.FAILURES as error:
-            return session.error(error) + draw_objects(session)
-        session.shown.pop(OBJECTS, None)
-        return draw_objects(session)
+            return session.selection
 
-    def clear(request: gr.Request) -> str:
+    def object_list(session: Session) -> gr.Radio:
+        selection = session.selection
+        numbers = [*range(1, len(selection.objects) + 1)] if selection else []
+        return gr.Radio(numbers, value=selection.chosen if selection else None, visible=bool(numbers))
+
+    def adapt_objects(request: gr.Request) -> gr.Radio:
+        return object_list(context.session(request))
+
+    def edit(request: gr.Request, change: Callable[[Selection], None]) -> tuple[str, gr.Radio]:
         session = context.session(request)
-        session.selection = None
-        session.shown.pop(OBJECTS, None)
-        return draw_objects(session)
+        session.interrupt(OBJECTS)
+        with session.editing:
+            error = _edit(session, OBJECTS, lambda: change(selection_of(session)))
+            return error + draw_objects(session), object_list(session)
+
+    def click(action: str, request: gr.Request, event: gr.EventData) -> tuple[str, gr.Radio]:
+        return edit(request, lambda selection: selection.click(_position(event), action))
+
+    def undo(request: gr.Request) -> tuple[str, gr.Radio]:
+        return edit(request, Selection.undo)
+
+    def clear(request: gr.Request) -> tuple[str, gr.Radio]:
+        return edit(request, Selection.clear)
+
+    def choose_object(number: int | None, request: gr.Request) -> tuple[str, gr.Radio]:
+        session = context.session(request)
+        with session.editing:
+            if selection := session.selection:
+                selection.choose(number)
+            return draw_objects(session), object_list(session)
 
     gr.Markdown(
         "**Click an object** in the start frame to see its mask, which is then followed through the video. "
         "SAM 2.1 makes that first mask; it is downloaded on first use."
     )
     with gr.Row():
+        action = gr.Radio(
+            [NEW_OBJECT, ADD_PART, REMOVE_PART], value=NEW_OBJECT, label="A click", scale=2, min_width=300
+        )
+        chosen = gr.Radio([], label="Chosen object", visible=False, elem_id="mw-objects-chosen", scale=1, min_width=300)
+    with gr.Row():
         with gr.Column():
-            action = gr.Radio([NEW_OBJECT, ADD_PART, REMOVE_PART], value=NEW_OBJECT, label="A click")
-            button = gr.Button("Clear objects", size="sm", elem_id="mw-objects-clear")
-            picker = gr.HTML(draw_objects(start), elem_id="mw-objects-source", js_on_load=PICKER)
-        context.changed.change(show, None, picker, show_progress="hidden")
-        clicked = picker.select(select, action, picker, trigger_mode="multiple", concurrency_limit=2)
-        cleared = button.click(clear, None, picker, show_progress="hidden")
+            with gr.Row():
+                undo_button = gr.Button("Undo", size="sm", elem_id="mw-objects-undo", min_width=130)
+                clear_button = gr.Button("Clear objects", size="sm", elem_id="mw-objects-clear", min_width=130)
+            picker = _picker(context, start, OBJECTS, draw_objects)
+        # They can wait for SAM, so they must not take all of the server's threads.
+        queued: dict[str, Any] = {"outputs": [picker, chosen], "concurrency_id": OBJECTS, "concurrency_limit": 2}
+        edits = [
+            picker.select(click, action, trigger_mode="multiple", show_progress_on=picker, **queued),
+            undo_button.click(undo, **queued, **EVERY_CLICK),
+            clear_button.click(clear, **queued, **EVERY_CLICK),
+        ]
+        chosen.input(choose_object, chosen, preprocess=False, **queued, **EVERY_CLICK)
+        context.changed.change(adapt_objects, None, chosen, show_progress="hidden")
         with gr.Column():
-            context.result(tab, OBJECTS, results.objects, [context.length], after=[clicked, cleared])
+            context.result(tab, OBJECTS, results.objects, [context.length], after=edits)
 
 
 # -- live view ---------------------------------------------------------------------------------------------------------
@@ -500,7 +553,7 @@ def _live(context: Context, models: Models, first: Model, options: LiveOptions) 
         return gr.skip() if context.session(request).live.stop() else html.note("Press “Start”.")
 
     def click(request: gr.Request, event: gr.EventData) -> None:
-        context.session(request).live.click(float(event._data["x"]), float(event._data["y"]))
+        context.session(request).live.click(*_position(event))
 
     def show_flow(flow: bool, request: gr.Request) -> None:
         if live := context.session(request).live.live:
@@ -546,10 +599,10 @@ def _live(context: Context, models: Models, first: Model, options: LiveOptions) 
     if options.source:
         context.loaded.then(begin, **begun)
     stop.click(end, None, shown, **quick)
-    shown.select(click, None, None, trigger_mode="multiple", **quick)
-    undo.click(undo_point, None, None, trigger_mode="multiple", **quick)
+    shown.select(click, None, None, **EVERY_CLICK)
+    undo.click(undo_point, None, None, **EVERY_CLICK)
     clear.click(clear_points, None, None, **quick)
-    flow.input(show_flow, flow, None, **quick)
+    flow.input(show_flow, flow, None, trigger_mode="always_last", **quick)
     save.click(keep, source, [files, trouble], show_progress_on=trouble, concurrency_id="long")
     gr.on([context.changed.change, compared.input], renew, compared, trouble, **quick)
     gr.on([context.changed.change, compared.change, flow.change], show_command, [compared, flow], command, **quick)

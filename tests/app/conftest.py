@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 from app_frames import SIZE, make_frames
 from PIL import Image
@@ -13,6 +14,7 @@ from midway_hub.app.session import Model, Models, PageOptions, Session
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FLOW_MODEL, TOY_MODEL
+from midway_hub.tracking.objects.prompts import PromptSegmenter
 
 
 @pytest.fixture
@@ -65,6 +67,20 @@ def small_inputs(monkeypatch):
 @pytest.fixture
 def session(video, uploads, pico):
     return Session(VideoClip(video("bundled.mp4"), "bundled"), Model(TOY_MODEL, pico), uploads)
+
+
+@pytest.fixture
+def squares(monkeypatch):
+    """A click selects a square of 8 pixels."""
+
+    def predict(self, prompt):
+        mask = np.zeros(SIZE[::-1], bool)
+        for clicks, value in ((prompt.points, True), (prompt.exclude, False)):
+            for x, y in () if clicks is None else clicks.astype(int):
+                mask[y : y + 8, x : x + 8] = value
+        return mask
+
+    monkeypatch.setattr(PromptSegmenter, "_predict", predict)
 
 
 class ShortSample(VideoClip):
@@ -131,13 +147,14 @@ def app(built_page, request):
         )
         return event.fn({component: component.value for component in event.inputs}, gr.Request(session_hash=user))
 
-    def trigger(element, *values, names=()):
-        """Call the handler of an element as that user, and return its outputs by element."""
+    def trigger(element, *values, names=(), at=None):
+        """Call the handler of an element as that user, with a click `at` a point; return outputs by element."""
         event = event_of(element)
         if element == "mw-upload":  # the browser adds the names
             values = (*values, names)
-        outputs = event.fn(*values, gr.Request(session_hash=user))
-        outputs = outputs if event.outputs else ()
+        click = [] if at is None else [gr.EventData(None, {"x": at[0], "y": at[1]})]
+        outputs = event.fn(*values, gr.Request(session_hash=user), *click)
+        outputs = outputs if len(event.outputs) > 1 else [outputs][: len(event.outputs)]
         return {component.elem_id: output for component, output in zip(event.outputs, outputs, strict=True)}
 
     def handler(name):

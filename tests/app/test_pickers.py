@@ -31,4 +31,4 @@ def test_the_query_is_marked(session, point):
 def test_a_point_is_added_once(session):
     for point in [(0.2, 0.2), (0.2, 0.2), (0.6, 0.2), (0.2, 0.2)]:
         pickers.add_point(session, point)
-    assert session.points == [(0.2, 0.2), (0.6, 0.2)]
+    assert session.points.current == ((0.2, 0.2), (0.6, 0.2))

@@ -179,7 +179,7 @@ def test_features_of_every_frame_asked_for_are_shown_beside_it(with_heads):
 @pytest.mark.parametrize("method", [None, "similarity", "dynamics"])
 def test_tracks_become_a_video_that_leaves_with_the_session(with_heads, method):
     with_heads.choose_frames(2, 1)
-    with_heads.points.append((0.5, 0.5))
+    with_heads.points.change(((0.5, 0.5),))
     by = {None: None, "similarity": results.BY_FEATURES, "dynamics": results.BY_DYNAMICS}[method]
     html = results.tracks(with_heads, no_progress, by, 4)
     assert Tracks.load(downloads(html)["tracks.csv"]).positions.shape == (4, 1, 2)
@@ -195,7 +195,7 @@ def test_points_are_chosen_where_none_were_clicked(with_heads):
 def test_downloaded_tracks_are_in_pixels_and_frames_of_the_original_video(with_heads, monkeypatch):
     monkeypatch.setattr(excerpts, "PREVIEW_SIDE", 32)
     with_heads.choose_frames(3, 2)
-    with_heads.points.append((0.75, 0.25))
+    with_heads.points.change(((0.75, 0.25),))
     table = downloads(results.tracks(with_heads, no_progress, None, 3))["tracks.csv"]
     tracks = Tracks.load(table)
     assert tracks.frames.tolist() == [3, 5, 7]
@@ -322,20 +322,6 @@ def test_two_users_responses_at_once_are_what_each_would_see_alone(pico, uploads
             np.testing.assert_allclose(seen, one, rtol=0, atol=1e-5)
 
 
-@pytest.fixture
-def squares(monkeypatch):
-    """A click selects a square of 8 pixels."""
-
-    def predict(self, prompt):
-        mask = np.zeros(SIZE[::-1], bool)
-        for clicks, value in ((prompt.points, True), (prompt.exclude, False)):
-            for x, y in () if clicks is None else clicks.astype(int):
-                mask[y : y + 8, x : x + 8] = value
-        return mask
-
-    monkeypatch.setattr(selection.PromptSegmenter, "_predict", predict)
-
-
 def select(session, *positions):
     frame = next(session.clip.originals([session.source]))
     session.selection = selection.Selection(frame, torch.device("cpu"), offline=True)
@@ -364,8 +350,11 @@ def test_objects_follow_the_clicks_of_the_start_frame(with_heads, squares):
 
 
 def test_an_object_is_selected_once(session, squares):
-    select(session, 0.1, 0.1, 0.3, 0.11, 0.5, 0.7, 0.7)
-    assert len(session.selection.masks) == len(session.selection.prompts) == 4
+    select(session, 0.1, 0.3, 0.5, 0.7)
+    for position, number in ((0.1, 1), (0.11, 1), (0.7, 4)):
+        with pytest.raises(ValueError, match=f"object {number}"):
+            session.selection.click((position, position), selection.NEW_OBJECT)
+    assert len(session.objects) == 4
 
 
 def test_cutout_of_a_calm_clip_has_sound(session, squares, tmp_path):

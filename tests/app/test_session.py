@@ -70,11 +70,11 @@ def test_errors_name_the_users_file(session, video):
 
 
 def test_points_belong_to_their_start_frame(session):
-    session.points.append((0.5, 0.5))
+    session.points.change(((0.5, 0.5),))
     session.choose_frames(session.source, 2)
-    assert session.points
+    assert session.points.current
     session.choose_frames(session.source + 1, 2)
-    assert not session.points
+    assert not session.points.current
 
 
 def test_another_upload_deletes_the_one_before(session, video):
