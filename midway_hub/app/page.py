@@ -29,8 +29,11 @@ TAKE_LAST_UPLOAD = (
     "() => { const name = sessionStorage.getItem('mw-upload'); sessionStorage.removeItem('mw-upload'); return name; }"
 )
 """Returns the name of the upload that `player.js` saw last in this tab of the browser, and forgets it."""
-WITH_ORIGINAL_NAMES = "files => [files, files.map(file => file.orig_name)]"
-"""Adds the names that the user's files have. Gradio removes characters such as ? and : from their paths here."""
+TAKE_FILES = "files => [null, files, files.map(file => file.orig_name)]"
+"""Empties the upload field, which would add the next file to those that it lists.
+
+Returns its files and their original names, since Gradio removes characters such as ? and : from their paths here.
+"""
 
 
 class Controls:
@@ -54,12 +57,13 @@ class Controls:
         with above:
             with gr.Row():
                 with gr.Column(min_width=280):
-                    self.files = gr.File(
+                    field = gr.File(
                         label=f"A video (up to {limits}) or two images" if limits else "A video or two images",
                         file_count="multiple",
                         height=130,
                         elem_id="mw-upload",
                     )
+                    files = gr.File(file_count="multiple", visible=False)
                     names = gr.JSON(visible=False)
                     bundled = gr.Button("Use the sample clip", size="sm", elem_id="mw-bundled")
                 with gr.Column(min_width=260):
@@ -104,13 +108,14 @@ class Controls:
             context.changed,
         ]
         upload: dict[str, Any] = {"concurrency_id": UPLOAD, "concurrency_limit": 4, "show_progress_on": self.film}
-        self.files.upload(self.upload, [self.files, names], [self.files, *self.shown], js=WITH_ORIGINAL_NAMES, **upload)
+        taken = field.upload(None, field, [field, files, names], js=TAKE_FILES)
+        taken.then(self.upload, [files, names], self.shown, trigger_mode="multiple", **upload)
         self.trouble.submit(self.refuse_size, None, self.trouble, show_progress="hidden")
         context.loaded.then(_upload_gone, last_upload, self.trouble, js=TAKE_LAST_UPLOAD, show_progress="hidden")
         bundled.click(self.go_back, None, self.shown, show_progress="hidden")
         about: dict[str, Any] = {"outputs": self.shown, "show_progress_on": self.about, "concurrency_limit": 2}
-        self.model.input(self.choose, self.model, **about)
-        gr.on([load.click, other.submit], self.choose, other, **about)
+        self.model.input(self.choose, self.model, trigger_mode="multiple", **about)
+        gr.on([load.click, other.submit], self.choose, other, trigger_mode="multiple", **about)
         sliders = [self.source, self.gap]
         quiet: dict[str, Any] = {"show_progress": "hidden", "trigger_mode": "always_last"}
         scrubbed = [self.source, self.film, context.changed]
@@ -123,16 +128,17 @@ class Controls:
         request: gr.Request,
         progress: gr.Progress = gr.Progress(),  # noqa: B008
     ) -> tuple[Any, ...]:
-        """Open uploaded files, and empty the upload field."""
+        """Open uploaded files, and cancel an earlier upload that is still being opened."""
         session = self.context.session(request)
         try:
             with session.work(UPLOAD) as work:
                 session.open_uploaded(paths or [], work.watched(steps(progress)), [*map(str, names)])
         except StoppedError:
-            return None, *(gr.skip() for _ in self.shown)
+            return tuple(gr.skip() for _ in self.shown)
         except html.FAILURES as error:
-            return None, session.error(error), *(gr.skip() for _ in self.shown[1:])
-        return None, *self._all(session)
+            # The upload before it may have been opened too late to be cancelled, and not be shown yet.
+            return session.error(error), *self._all(session)[1:]
+        return self._all(session)
 
     def refuse_size(self, event: gr.EventData) -> str:
         """Explain why `upload.js` did not send some files."""
@@ -156,7 +162,9 @@ class Controls:
                 raise ValueError("Enter a Hugging Face repository (owner/name), a folder or a file.")
             if not self.options.any_model and name not in self.names:
                 raise ValueError(f"{name!r} is not available on this server. Choose a model from the list.")
-            session.use(self.models.load(name))
+            session.load_model(name, self.models)
+        except StoppedError:
+            return tuple(gr.skip() for _ in self.shown)
         except html.FAILURES as error:
             # Shown beside the model's controls, which are far from the top of the page.
             changed = {

@@ -279,6 +279,19 @@ class Session:
                 self._open(clip, film)
             self.uploads.clear(keep=clip.path if isinstance(clip, VideoClip) else None)
 
+    def load_model(self, name: str, models: Models) -> None:
+        """Load a model and use it.
+
+        Raises:
+            StoppedError: The user has asked for another model meanwhile.
+        """
+        self._last_asked = name
+        model = models.load(name)
+        with self.lock:
+            if self._last_asked != name:
+                raise StoppedError
+            self.use(model)
+
     def use(self, model: Model) -> None:
         with self.lock:
             self.interrupt()

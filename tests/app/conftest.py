@@ -150,7 +150,8 @@ def app(built_page, request):
     def trigger(element, *values, names=(), at=None):
         """Call the handler of an element as that user, with a click `at` a point; return outputs by element."""
         event = event_of(element)
-        if element == "mw-upload":  # the browser adds the names
+        if element == "mw-upload":  # the browser adds the names, and then calls the handler
+            (event,) = (each for each in blocks.fns.values() if each.trigger_after == event._id)
             values = (*values, names)
         click = [] if at is None else [gr.EventData(None, {"x": at[0], "y": at[1]})]
         outputs = event.fn(*values, gr.Request(session_hash=user), *click)

@@ -1,12 +1,17 @@
 """The page's layout and the handlers of its controls, without a browser."""
 
 import logging
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
 import av
 import numpy as np
 import pytest
 
+from midway_hub.app import excerpts
+from midway_hub.app.work import UPLOAD
 from midway_hub.media.video.writer import write_video
 from midway_hub.registry import FLOW_MODEL, TOY_MODEL
 
@@ -27,6 +32,44 @@ def test_upload_replaces_only_its_users_clip(app, video):
 
     app.trigger("mw-bundled")
     assert app.sessions.of(app.user).clip is app.sessions.bundled
+
+
+def test_later_upload_replaces_one_that_is_being_opened(app, video, monkeypatch):
+    import gradio as gr
+
+    session, choose_moment = app.sessions.of(app.user), excerpts.choose_moment
+    is_opening = threading.Event()
+
+    def wait_for_the_next(net, clip, **options):
+        if clip.name == "first.mp4":
+            work = session.works._running[UPLOAD]
+            is_opening.set()
+            deadline = time.monotonic() + 60
+            while not work.stopped and time.monotonic() < deadline:
+                time.sleep(0.01)
+        return choose_moment(net, clip, **options)
+
+    monkeypatch.setattr(excerpts, "choose_moment", wait_for_the_next)
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(app.trigger, "mw-upload", [video("first.mp4")])
+        assert is_opening.wait(60)
+        second = app.trigger("mw-upload", [video("second.mp4", count=6)])
+    assert all(output == gr.skip() for output in first.result().values())
+    assert "second.mp4" in second["mw-film"]["value"]
+    assert [*session.uploads.folder.rglob("*.mp4")] == [session.clip.path]
+
+
+def test_no_choice_is_dropped_while_another_is_answered(app):
+    names = {"upload", "choose", "click", "undo", "clear", "choose_object", "move_query", "renew", "show_flow"}
+    events = [event for event in app.blocks.fns.values() if event.name in names]
+    assert {event.name for event in events} == names
+    assert [event.name for event in events if event.trigger_mode == "once"] == []
+
+
+def test_browser_empties_the_upload_field(app):
+    """A field that lists files has the button that Gradio calls "common.upload", which adds to them."""
+    (event,) = (each for each in app.blocks.fns.values() if "mw-upload" in [out.elem_id for out in each.outputs])
+    assert (event.fn, [name for _, name in event.targets]) == (None, ["upload"])
 
 
 def test_broken_upload_is_named_and_keeps_the_clip(app, tmp_path):

@@ -160,6 +160,19 @@ def test_nobody_waits_for_a_model_that_another_user_loads(loads):
     assert sorted(loads.names) == ["first", "large", "small"]
 
 
+@pytest.mark.parametrize("later", ["small", TOY_MODEL])
+def test_the_model_asked_for_last_is_used(session, later):
+    def load(name):
+        if name == "large":
+            session.load_model(later, models)
+        return Model(name, session.model.net)
+
+    models = types.SimpleNamespace(load=load)
+    with pytest.raises(StoppedError):
+        session.load_model("large", models)
+    assert session.model.name == later
+
+
 def test_a_model_that_could_not_be_loaded_is_tried_again(loads, monkeypatch):
     networks = Models("cpu")
     with monkeypatch.context() as broken:
