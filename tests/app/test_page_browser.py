@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 import numpy as np
 import pytest
-from app_frames import seconds_of_sound, write_calm_video
+from app_frames import seconds_of_sound, textures, write_calm_video
 from PIL import Image
 from served_page import AIM_X, CHROMIUM, FLAGS, serving
 from tiny_networks import make_minimal_net
@@ -312,11 +312,91 @@ def test_calm_clip_double_click_and_sound(cached_sam, page, tmp_path):
     with page.expect_download() as download:
         page.click("#mw-objects a[download='cutout.webm']")
     assert seconds_of_sound(download.value.path()) == pytest.approx(0.6, abs=0.05)
+    assert not page.locator("#mw-objects-source [role=alert]").count()  # as a second click would have caused
 
-    first = page.get_attribute("#mw-objects video", "src")
     click_at(page, "objects", 0.55, 0.45)
-    page.wait_for_selector(f"#mw-objects video:not([src='{first}'])")
+    says(page, "#mw-objects-source [role=alert]", "object 1")
     assert "1 selected" in words_of(page, "objects-source")
+
+
+def clicks_of(page):
+    """Return how many clicks each object has in the command."""
+    return [points.count(",") for points in re.findall(r"--points (\S+)", words_of(page, "objects"))]
+
+
+def test_objects_are_chosen_corrected_and_undone(cached_sam, page, tmp_path):
+    open_tab(page, "Objects")
+    shorten(page, 2)
+    page.get_by_label("removes from it").check()
+    click_at(page, "objects", 0.38, 0.45)
+    says(page, "#mw-objects-source [role=alert]", "selects a new object")
+    assert "selected" not in words_of(page, "objects-source")
+
+    page.get_by_label("selects a new object").check()
+    for count, position in enumerate([(0.15, 0.5), (0.45, 0.55), (0.9, 0.15)], start=1):
+        click_at(page, "objects", *position)
+        says(page, "#mw-objects-source", f"{count} selected")
+    page.click("#mw-objects-undo")
+    says(page, "#mw-objects-source", "2 selected. Object 2")
+    says(page, "#mw-objects", "of 2. ")
+    objects = page.locator("#mw-objects-chosen")
+    playwright.expect(objects.get_by_role("radio")).to_have_count(2)
+    playwright.expect(objects.get_by_label("2")).to_be_checked()
+
+    objects.get_by_label("1").check()
+    says(page, "#mw-objects-source", "Object 1")
+    page.get_by_label("adds to the chosen object").check()
+    click_at(page, "objects", 0.15, 0.75)
+    says(page, "#mw-objects", "--points '")
+    assert clicks_of(page) == [2, 1]
+    playwright.expect(objects.get_by_label("1")).to_be_checked()
+    page.screenshot(path=tmp_path / "corrected.png", full_page=True)
+
+    page.click("#mw-objects-clear")
+    says(page, "#mw-objects", "Click an object")
+    playwright.expect(objects).to_be_hidden()
+    page.dblclick("#mw-objects-undo")
+    says(page, "#mw-objects", "of 2. ")
+    page.wait_for_function("/--points [^;]+$/.test(document.querySelector('#mw-objects').innerText)")
+    assert clicks_of(page) == [1, 1]
+
+    slide(page)
+    says(page, "#mw-objects-source .mw-warn", "frame 30")
+    says(page, "#mw-objects", "Click an object")
+    playwright.expect(objects).to_be_hidden()
+    page.screenshot(path=tmp_path / "cleared.png", full_page=True)
+
+
+def test_points_are_undone_and_their_clearing_is_announced(page, tmp_path):
+    open_tab(page, "Tracks")
+    shorten(page, 2)
+    for x in (0.2, 0.4, 0.6):
+        click_at(page, "tracks", x, 0.6)
+    says(page, "#mw-tracks", "of 3.")
+    page.click("#mw-tracks-undo")
+    says(page, "#mw-tracks-source", "2 selected")
+    says(page, "#mw-tracks", "of 2.")
+
+    for _ in range(3):
+        slide(page)
+    says(page, "#mw-tracks-source", "Frame 33")
+    says(page, "#mw-tracks-source .mw-warn", "frame 30")
+    page.screenshot(path=tmp_path / "points.png", full_page=True)
+    click_at(page, "tracks", 0.5, 0.5)
+    says(page, "#mw-tracks-source", "1 selected")
+    assert not page.locator("#mw-tracks-source .mw-warn").count()
+    page.click("#mw-bundled")
+    says(page, "#mw-tracks-source .mw-warn", "frame 33")
+
+
+def test_upload_of_289_frames_opens_in_its_first_half(page, tmp_path):
+    write_video(tmp_path / "long.mp4", textures([n * n // 300 for n in range(289)]), fps=30)  # ever faster
+    open_tab(page, "Segmentation")
+    page.set_input_files("#mw-upload input[type=file]", str(tmp_path / "long.mp4"))
+    says(page, "#mw-film", "289 frames")
+    start = page.get_by_label("number input for Start frame").first
+    playwright.expect(start).to_have_attribute("max", "287")
+    assert int(start.input_value()) <= 145
 
 
 def test_lost_object_suggests_a_box(cached_sam, page, tmp_path):
@@ -673,6 +753,62 @@ def test_long_work_shows_progress_and_cancel_really_ends_it(page, slow, passes, 
     slow(0)
     page.click(f"#mw-{kind}-run")
     page.locator(f"#mw-{kind}").locator(RESULT).first.wait_for()
+
+
+@pytest.mark.parametrize("later", [["second.mp4"], ["a.png", "b.png"]])
+def test_later_upload_opens(page, server, slow, passes, video, picture, later):
+    open_tab(page, "Segmentation")
+    says(page, "#mw-segmentation", "does not segment")
+    slow(1)
+    before = passes()
+    page.set_input_files("#mw-upload input[type=file]", video("first.mp4"))
+    deadline = time.monotonic() + 60
+    while passes() == before:
+        assert time.monotonic() < deadline, "it is not being opened"
+        page.wait_for_timeout(200)
+    spoken = page.locator("body").aria_snapshot()
+
+    page.set_input_files(
+        "#mw-upload input[type=file]", [(video if ".mp4" in name else picture)(name) for name in later]
+    )
+    page.wait_for_timeout(2000)
+    slow(0)
+    playwright.expect(page.locator("#mw-film")).to_contain_text(later[-1], timeout=60_000)
+    ends(passes)
+    assert "first.mp4" not in page.inner_text("body")
+    assert not page.locator("#mw-trouble [role=alert], .toast-body").count()
+    assert len([*server[1].rglob("upload_*")]) == (later == ["second.mp4"])
+    assert "common." not in spoken
+
+
+def test_later_model_is_used(page):
+    open_tab(page, "Segmentation")
+    for name in ("midway_pico_fast", "midway_pico_untrained"):
+        load(page, name)
+    says(page, "#mw-segmentation", "midway_pico_untrained")
+    page.wait_for_timeout(2000)
+    assert page.get_by_label("Model (licence)").input_value().startswith("midway_pico_untrained")
+
+
+def test_start_frame_is_redrawn_while_another_tab_computes(page, slow, passes):
+    open_tab(page, "Tracks")
+    shorten(page, 2)
+    click_at(page, "tracks", 0.5, 0.5)
+    says(page, "#mw-tracks", "of 1.")
+    open_tab(page, "Overview")
+    says(page, "#mw-overview", "Frames 30 to 31")
+    slow(1)
+    begin(page, "overview", passes)
+    open_tab(page, "Tracks")
+    playwright.expect(page.locator("#mw-tracks-source .mw-warn")).to_contain_text("frame 30", timeout=30_000)
+    playwright.expect(page.locator("#mw-tracks-source")).to_contain_text("Frame 31")
+
+
+def test_screen_readers_get_no_translation_keys(page):
+    for name in page.get_by_role("tab").all_inner_texts():
+        open_tab(page, name)
+        spoken = page.locator("body").aria_snapshot()
+        assert re.findall(r'(?:button|link|textbox|slider) "[a-z_]+\.[a-z_.]+"', spoken) == []
 
 
 def test_of_many_points_the_newest_is_shown(page, slow, passes):
