@@ -228,13 +228,11 @@ draw_forecast() {
   python "$here/forecast.py"
 }
 
-# The README's animations, by its first lines of Python.
-draw_first() {
-  awk '/^```python/ { inside = 1; next } inside && /^```/ { exit } inside' "$here/../../README.md" | python -
-  cp flow.gif classes.gif "$here"
+draw_overview() {
+  python "$here/overview.py"
 }
 
-[ $# -gt 0 ] || set -- first flow segmentation tracks field objects cutout correspondence pca latents moving forecast
+[ $# -gt 0 ] || set -- overview flow segmentation tracks field objects cutout correspondence pca latents moving forecast
 for name in "$@"; do
   "draw_$name"
 done

@@ -44,7 +44,7 @@ def test_what_to_type_is_what_the_readme_says(project):
     """The package is not on PyPI: an extra comes from a clone, or from where the README has the whole package from."""
     assert "pip install '.[train]'" in how_to_install("yaml")
     assert how_to_install("yaml").startswith(f"pip install 'midway-hub[train] @ {SOURCE}'")
-    assert f"pip install {SOURCE}" in (ROOT / "README.md").read_text()
+    assert f"pip install 'midway-hub[train] @ {SOURCE}'" in (ROOT / "README.md").read_text()
     assert f"git+{project['urls']['Repository']}" == SOURCE
 
 

@@ -120,21 +120,19 @@ def test_a_snippet_runs(blocks, folder):
 
 
 @pytest.mark.whole
-@pytest.mark.portable
-def test_readme_shows_what_its_first_lines_write(folder):
-    run_block(README_SNIPPETS[0], {})
-    for name in ("flow.gif", "classes.gif"):
-        with Image.open(name) as written, Image.open(DOCS / "pictures" / name) as shown:
-            assert (written.size, written.n_frames) == (shown.size, shown.n_frames)
-            for number in (0, shown.n_frames - 1):
-                written.seek(number)
-                shown.seek(number)
-                assert np.abs(np.array(written.convert("RGB"), int) - np.array(shown.convert("RGB"))).mean() < 4
+def test_readme_shows_what_its_script_draws(tmp_path):
+    runpy.run_path(shutil.copy(DOCS / "pictures/overview.py", tmp_path))
+    with Image.open(tmp_path / "overview.gif") as written, Image.open(DOCS / "pictures/overview.gif") as shown:
+        assert (written.size, written.n_frames) == (shown.size, shown.n_frames)
+        for number in (0, shown.n_frames - 1):
+            written.seek(number)
+            shown.seek(number)
+            assert np.abs(np.array(written.convert("RGB"), int) - np.array(shown.convert("RGB"))).mean() < 4
 
 
 @pytest.mark.whole
 @pytest.mark.portable
-@pytest.mark.parametrize("block", README_SNIPPETS[1:], ids=["network", "dataset", "tasks"])
+@pytest.mark.parametrize("block", README_SNIPPETS, ids=["network", "dataset", "tasks"])
 def test_readme_states_the_shapes(block, folder):
     if "FeatureDataset" in block.code:
         run_block(README_EXTRACTION, {})

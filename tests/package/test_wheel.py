@@ -101,11 +101,11 @@ def test_installed_package_runs_the_readme(source, wheel, tmp_path, monkeypatch)
     # torch.hub takes its entry points from a repository, and the package from where it is installed
     (tmp_path / "repository").mkdir()
     shutil.copy(ROOT / "hubconf.py", tmp_path / "repository")
-    first, network, dataset, tasks = python_blocks(ROOT / "README.md")
+    network, dataset, tasks = python_blocks(ROOT / "README.md")
     network = network.replace(f'"{REPOSITORY}", "midway_dinov2_v3"', '"repository", "midway_dinov2_v3", source="local"')
     command = "['features', str(clip), *'--end 5 --motion --keep cls -o features'.split()]"
     extraction = f"from midway_hub.cli import app; app({command}, standalone_mode=False)"
-    code = "\n".join([first, network, extraction, dataset, tasks, "print(mh.__file__)"])
+    code = "\n".join([network, extraction, dataset, tasks, "print(mh.__file__)"])
     assert run(site, tmp_path, code, offline=False).splitlines()[-1].startswith(str(site))
 
     build_authors_checkpoint(tmp_path / "stand_in.pth")
