@@ -50,16 +50,17 @@ class FeatureDataset(Dataset[dict[str, Any]]):
     whole arrays for each item; extract long videos as safetensors, which is the default.
 
     **Which file a row gets.** With a table, the items follow its rows, and files that no row names are left out. The
-    videos need not exist any more. A table that was extracted always gets its own files. Any other row gets the file
-    whose video's path ends with the row's, or the reverse; the row may lack the extension. If it omits a folder that
-    names a split, such as `train/`, it must be of that split: by its cell, else by the table's name, else by the
-    table's folder. Otherwise write that folder in the paths. Files of releases up to 0.9 do not record their input
+    videos need not exist any more. A row that was extracted gets its own file. Any other row gets the file whose
+    video's path ends with the row's, or the reverse; the row may lack the extension. If it omits a folder that mentions
+    a split, such as `train/` or `videos_val/`, it must be of that split: by its cell, else by the table's name, else by
+    the table's folder. Otherwise write that folder in the paths. Files of releases up to 0.9 do not record their input
     folder, so a warning says if a split cannot be confirmed. If only one of two videos of the same name was extracted,
     the other's row still gets that file where:
 
     - the tables have one name and lie in folders that name no split, as `day1/metadata.csv` and `day2/metadata.csv`;
-    - the split's folder is two or more levels above the input folder, as after `features train/videos/wave`;
-    - the row omits the split's folder, and has that of a class which is called exactly like a split.
+    - the split's folder is two or more levels above the input folder, as after `features train/videos/wave`. The input
+      folder of a list of absolute paths is the last one that they share;
+    - the row omits the split's folder, and has that of a class whose name mentions a split.
 
     **Intervals.** A row with `time_start` and `time_end` gets the file of that part, or else the rows of the whole
     video's file that lie in the interval. An end beyond the video's is clipped, and a video that is trimmed already is

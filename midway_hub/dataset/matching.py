@@ -43,7 +43,7 @@ class FileIndex:
         return self._by_ending.get((name,), ())
 
     def find(self, row: Reference) -> list[Candidate]:
-        """Return the best of the videos that fit a row, with all of their parts."""
+        """Return the files that fit a row, of any part. If it names a video directly, those of others are left out."""
         path = (*map(folder_digest, row.folders), row.name)
         candidates = [*self._by_ending.get(path, ())]
         for start in range(1, len(path)):
@@ -52,9 +52,8 @@ class FileIndex:
         fitting = [each for each in candidates if each.location.fits(row)]
         if len(fitting) < 2:
             return fitting
-        ranks = [each.location.rank(row) for each in fitting]
-        best = max(ranks)
-        return [*{id(each.file): each for each, rank in zip(fitting, ranks, strict=True) if rank == best}.values()]
+        direct = {each.location.folders for each in fitting if each.location.rank(row).is_direct}
+        return [each for each in fitting if not direct or any(map(each.location.ends_like, direct))]
 
     @cached_property
     def _by_whole_path(self) -> dict[tuple[str, ...], list[Candidate]]:
@@ -64,6 +63,23 @@ class FileIndex:
                 if len(each.location.folders) == len(path) - 1:
                     index[path].append(each)
         return index
+
+
+def best_of(row: Reference, of_part: Sequence[Candidate], whole: Sequence[Candidate]) -> Sequence[Candidate]:
+    """Return the best of the files that fit a row. The file of its part comes before that of the same whole video."""
+    if len(of_part) + len(whole) < 2:
+        return of_part or whole
+    best_parts, best_whole = _best(row, of_part), _best(row, whole)
+    if not (best_parts and best_whole):
+        return best_parts or best_whole
+    part, video = best_parts[0].location, best_whole[0].location
+    return best_parts if part.may_be(video) or part.rank(row) >= video.rank(row) else best_whole
+
+
+def _best(row: Reference, candidates: Sequence[Candidate]) -> list[Candidate]:
+    ranks = [each.location.rank(row) for each in candidates]
+    best = max(ranks, default=None)
+    return [*{each.file.path: each for each, rank in zip(candidates, ranks, strict=True) if rank == best}.values()]
 
 
 def _locations_of(file: ExtractedFile) -> Iterator[Location]:

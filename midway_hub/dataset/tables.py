@@ -3,13 +3,13 @@
 import os
 import shlex
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from midway_hub._utils.messages import some_of
 from midway_hub._utils.warnings import warn_user
-from midway_hub.dataset.matching import Candidate, FileIndex
+from midway_hub.dataset.matching import Candidate, FileIndex, best_of
 from midway_hub.inference.features.folders import ExtractedFile
 from midway_hub.media.lists.locations import Reference, ReferenceMaker
 from midway_hub.media.lists.parsing import parse_data_frame, parse_lines
@@ -60,7 +60,10 @@ class MatchedTable:
         references = {names: make_reference(*names) for names in dict.fromkeys((row.path, row.split) for row in clips)}
         videos = {names: self._parts_of(reference) for names, reference in references.items()}
         self.references = [references[row.path, row.split] for row in clips]
-        self._matches = [self._choose(row, videos[row.path, row.split]) for row in clips]
+        self._matches = [
+            self._choose(row, reference, videos[row.path, row.split])
+            for row, reference in zip(clips, self.references, strict=True)
+        ]
         self.files = [None if match is None else match.file for match in self._matches]
         self._refuse_shared_files()
 
@@ -119,16 +122,17 @@ class MatchedTable:
             parts[each.file.part].append(each)
         return parts
 
-    def _choose(self, row: ListedClip, parts: dict[Part, list[Candidate]]) -> Candidate | None:
-        candidates = parts.get(row.seconds, [])
+    def _choose(self, row: ListedClip, reference: Reference, parts: Mapping[Part, list[Candidate]]) -> Candidate | None:
+        of_part = parts.get(row.seconds, []) if row.seconds else []
         if self.listed.has_youtube_ids and row.seconds:
-            candidates = [*candidates, *self._index.with_name(trimmed_name(row.path, row.seconds))]
-        if not (candidates := candidates or parts.get(None, [])):
+            of_part = [*of_part, *self._index.with_name(trimmed_name(row.path, row.seconds))]
+        if not (candidates := best_of(reference, of_part, parts.get(None, []))):
             return None
-        if len(candidates) > 1 and len(paths := {str(each.file.path) for each in candidates}) > 1:
+        if len(candidates) > 1:
             raise ValueError(
-                f"{self.listed.place_of(row)}: several files fit {_describe(row)}: {some_of(sorted(paths))}; write its "
-                "path with more folders or with its extension, or delete the files that are out of date"
+                f"{self.listed.place_of(row)}: several files fit {_describe(row)}: "
+                f"{some_of([str(each.file.path) for each in candidates])}; write its path with more folders or with "
+                "its extension, or delete the files that are out of date"
             )
         self.listed.check_frame_count(row, candidates[0].file.source)
         return candidates[0]
@@ -167,10 +171,10 @@ class MatchedTable:
             return f"The folder has sources such as {self._stored[0].source}. To add the row's, {extract}"
 
         file, location = namesakes[0]
-        origin = f"a folder of the split {location.split}" if location.split else "another folder"
+        origin = f"a folder whose name mentions the split {location.split}" if location.split else "another folder"
         return (
             f"{file.path} has that name, but is from {origin}. If it is the same video, write that folder in the "
-            f"table's paths, as it was called then. Otherwise {extract}"
+            f"table's paths, as it was called then. Otherwise {extract}, or with another -o if the names clash"
         )
 
 

@@ -13,7 +13,7 @@ from midway_hub.inference.features.folders import ExtractedFile
 from midway_hub.media.lists.labels import read_labels
 from midway_hub.media.lists.locations import Reference
 from midway_hub.media.lists.paths import folder_name
-from midway_hub.media.splits import is_split_name, split_in_name, split_of_parent
+from midway_hub.media.splits import is_split_name, split_of_parent
 
 type ClassOption = Sequence[Any] | Literal["folders"] | None
 
@@ -107,20 +107,27 @@ def _table_classes(table: MatchedTable, selected: Mapping[int, ExtractedFile], c
     if table.listed.label_columns and not isinstance(classes, str):
         labels = read_labels(table.listed, allow_lists=classes is not None)
         numbering = Classes(labels, classes, table.place_of)
-        has_names = classes is None and numbering.names and not isinstance(numbering.names, range)
-        if has_names and all(map(_is_held_out, table.references, labels, strict=True)):
-            raise ValueError(
-                f"{table.listed.name} has only rows for validation or testing, so one class that it lacks would shift "
-                "the indices of all later ones; pass the training set's, as in classes=train.classes"
-            )
-        return numbering
-    if classes is None:
+    elif classes is not None:
+        labels = [*map(_class_folder, table.references, table.files, strict=True)]
+        numbering = _folder_classes(labels, selected, classes, table.place_of)
+    else:
         return None
-    folders = [
-        reference.folders[-1] if reference.folders else "" if file is None else folder_name(file.source)
-        for reference, file in zip(table.references, table.files, strict=True)
-    ]
-    return _folder_classes(folders, selected, classes, table.place_of)
+
+    are_sorted_names = numbering.names is not classes and not isinstance(numbering.names, range)
+    if are_sorted_names and numbering.names and all(map(_is_held_out, table.references, labels, strict=True)):
+        raise ValueError(
+            f"{table.listed.name} has only rows for validation or testing, so one class that it lacks would shift the "
+            "indices of all later ones; pass the training set's, as in classes=train.classes"
+        )
+    return numbering
+
+
+def _class_folder(row: Reference, file: ExtractedFile | None) -> str:
+    """Return the last folder of a row's path, or else that of its file's source, unless this is a split."""
+    if row.folders:
+        return row.folders[-1]
+    folder = "" if file is None else folder_name(file.source)
+    return "" if is_split_name(folder) else folder
 
 
 def _folder_classes(
@@ -141,5 +148,5 @@ def _folder_classes(
 
 def _is_held_out(row: Reference, label: str) -> bool:
     """Return whether a row says that it is for validation or testing. A folder such as `test_drive` does not."""
-    folders = [name for name in row.folders if name != label and is_split_name(name) and split_of_parent(name)]
-    return (row.stated_split or split_in_name("".join(folders[-1:]))) in ("val", "test")
+    split_folders = (name for name in reversed(row.folders) if name != label and is_split_name(name))
+    return (row.stated_split or split_of_parent(next(split_folders, ""))) in ("val", "test")

@@ -16,7 +16,7 @@ _YEAR_LAST = re.compile(r"(?<!\d)\d\d?([-_.])\d\d?\1(?:19|20)\d\d(?!\d)")
 _DIGITS = str.maketrans("123456789", "0" * 9)
 LEAST_FRAMES = 3  # fewer files of one naming pattern are stray files, not a video
 DERIVED_IMAGES = re.compile(
-    r"(?<![a-z])((flow[xyuv]?|mask|label|depth|depthmap|preview|thumbnail)s?|thumb)(?![a-z])|^[xyuv]_", re.IGNORECASE
+    r"(?<![a-z])(flow[xyuv]?|mask|label|depth|depthmap|preview|thumb|thumbnail)s?(?![a-z])|^[xyuv]_", re.IGNORECASE
 )
 EPOCH_DIGITS = 9
 """Digits from which a number followed by others after `_` or `-` is taken for seconds and their fraction."""

@@ -355,15 +355,20 @@ def _told_apart(found: Sequence[Source]) -> list[Source]:
     """Rename files of one name in several folders to their path below the folder above all of them."""
     places: dict[str, set[Path]] = {}
     for item in found:
-        places.setdefault(item.name, set()).add(item.paths[0].absolute())
+        places.setdefault(item.name, set()).add(_normalised(item.paths[0]))
     alike = [place.parent for same in places.values() if len(same) > 1 for place in same]
     above = os.path.commonpath(alike) if alike else ""
     return [
         item
         if len(places[item.name]) == 1
-        else replace(item, name=item.paths[0].absolute().relative_to(above).as_posix())
+        else replace(item, name=_normalised(item.paths[0]).relative_to(above).as_posix())
         for item in found
     ]
+
+
+def _normalised(path: Path) -> Path:
+    """Return an absolute path without `..`, which would lead an output out of its folder. A link keeps its name."""
+    return Path(os.path.abspath(path))  # noqa: PTH100
 
 
 def _without_collisions(items: Iterable[Source]) -> tuple[Source, ...]:

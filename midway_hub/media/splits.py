@@ -58,7 +58,7 @@ def split_of(name: str) -> str | None:
 @lru_cache(maxsize=4096)
 def split_in_name(name: str) -> str:
     """Return the split that a name such as `videos_train` or `testlist01` mentions; empty for none, or for several."""
-    words = [word.removesuffix("list").removesuffix("set") for word in re.findall(r"[a-z]+", name.lower())]
+    words = [word.lower().removesuffix("list").removesuffix("set") for word in re.findall("[A-Z]?[a-z]+|[A-Z]+", name)]
     splits = {SPLITS[word] for word in words if word in SPLITS}
     return splits.pop() if len(splits) == 1 else ""
 

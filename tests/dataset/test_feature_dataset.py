@@ -259,7 +259,7 @@ def test_two_files_of_one_source_are_refused(folder, tmp_path, name):
 def test_linked_folders_of_earlier_releases_stay_apart(folder, tmp_path):
     stored = folder / "a.mp4.safetensors"
     earlier = {"package_version": "0.8.0", "reader": "images", "source_name": '["frames"]'}
-    metadata = {key: text for key, text in read_metadata(stored).items() if key not in ("location", "duration")}
+    metadata = {key: text for key, text in read_metadata(stored).items() if key not in ("source_location", "duration")}
     for link in ("first", "second"):
         save_file(load_file(stored), tmp_path / f"{link}.safetensors", metadata | earlier)
     assert mh.FeatureDataset(tmp_path).sources == ("first", "second")

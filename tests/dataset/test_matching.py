@@ -68,6 +68,9 @@ SITUATIONS = [  # videos, rows, table, and the video of each row or the words of
     ([("data/train", "001.mp4", "data/train/metadata.csv")], ["001.mp4"], "data/test/metadata.csv", [None]),
     ([("k/train_videos", "001.mp4")], ["001.mp4"], "k/test.csv", [None]),
     ([("k/videos_train", "a.mp4")], ["a.mp4"], "k/kinetics400_train_list_videos.txt", [0]),
+    ([("k/TrainVideos", "001.mp4")], ["001.mp4 test"], "", [None]),
+    ([TRAIN], ["001.mp4 holdout"], "training/labels.csv", [None]),
+    ([TRAIN], ["001.mp4 2"], "data/train.csv", [0]),
     ([("k/test", "training_dog/a.mp4")], ["training_dog/a.mp4"], "k/train.csv", [None]),
     ([("d", "wave/a.mp4"), ("d", "jump/a.mp4")], ["a.mp4"], "", "several files"),
     ([("d", "a.mp4"), ("d", "day/a.mp4")], ["a.mp4", "day/a.mp4"], "", [0, 1]),
@@ -216,6 +219,49 @@ def test_every_extracted_table_opens(net, together):
         extract_features(net, inputs, "features", **SMALL)
     assert [lengths(mh.FeatureDataset("features", table=table)) for table in tables] == [[2]] * 3
     assert len(extract_features(net, tables[0], "features", **SMALL).skipped) == 1
+
+
+def parts_table(name, *parts, split=""):
+    rows = [f"v/a.mp4,{start},{end},{split}" for start, end in parts]
+    return write(name, "\n".join(["path,time_start,time_end,split", *rows]))
+
+
+@pytest.mark.filterwarnings("ignore:files such as")
+@pytest.mark.parametrize("change", ["split", "name", "folder", "release"])
+def test_parts_of_several_runs_are_found(net, change):
+    write_clip("old/v/a.mp4", 9)
+    extract_features(net, parts_table("old/p.csv", (0, 0.3)), "features", **SMALL)
+    if change == "release":
+        as_earlier_release("features", {"a.mp4@0.0-0.3": "v/a.mp4"})
+    folder = shutil.move("old", "new") if change == "folder" else "old"
+    name = "q.csv" if change == "name" else "p.csv"
+    table = parts_table(f"{folder}/{name}", (0, 0.3), (0.3, 0.7), split="train" * (change == "split"))
+    assert not extract_features(net, table, "features", **SMALL).failed
+    assert lengths(mh.FeatureDataset("features", table=table)) == [3, 4]
+
+
+def test_parts_do_not_hide_their_whole_video(net):
+    write_clip("v/a.mp4", 9)
+    extract_features(net, "v", "features", every=2, **SMALL)
+    extract_features(net, parts_table("p.csv", (0, 0.3)), "features", **SMALL)
+    table = parts_table("p.csv", (0, 0.3), (0, 0.35), ("", ""))
+    assert lengths(mh.FeatureDataset("features", table=table)) == [3, 2, 5]
+
+
+def test_parts_of_another_video_do_not_count(net):
+    write_clip("d/a.mp4", 9)
+    write_clip("d/day/a.mp4", 9, seed=1)
+    extract_features(net, write("d/p.csv", "path,time_start,time_end\na.mp4,,\nday/a.mp4,0,0.3"), "features", **SMALL)
+    table = pd.DataFrame({"path": ["a.mp4"], "time_start": [0], "time_end": [0.3]})
+    assert mh.FeatureDataset("features", table=table).sources == ("a.mp4",)
+
+
+def test_outputs_stay_in_their_folder(net):
+    write_clip("d/a.mp4", 2)
+    write_clip("d/lists/a.mp4", 3, seed=1)
+    table = write("d/lists/all.txt", "../a.mp4\na.mp4\n")
+    extract_features(net, table, "features", **SMALL)
+    assert lengths(mh.FeatureDataset("features", table=table)) == [2, 3]
 
 
 @pytest.mark.filterwarnings("error::UserWarning")

@@ -151,6 +151,8 @@ def test_labels_become_indices(features, labels, classes, expected_classes, expe
 
 def test_folders_give_classes(features):
     table = write("testlist01.txt", "wave/b.mp4\njump/c.mp4\n")
+    with pytest.raises(ValueError, match=r"train\.classes"):
+        mh.FeatureDataset(features, table=table, classes="folders")
     plain = mh.FeatureDataset(features, table=table)
     assert plain.classes is None
     assert "label" not in plain[0]
@@ -162,11 +164,12 @@ def test_folders_give_classes(features):
     assert labelled(bare) == [(3, "wave"), (4, "jump")]
 
 
-def test_clip_without_a_folder_has_no_class(net):
-    write_clip("clips/b.mp4", 2)
-    extract_features(net, "clips", "features", **SMALL)
+@pytest.mark.parametrize("name", ["clips/b.mp4", "clips/train/b.mp4"])
+def test_clip_without_a_folder_has_no_class(net, name):
+    write_clip(f"data/{name}", 2)
+    extract_features(net, "data/clips", "features", **SMALL)
     with pytest.raises(ValueError, match=r"line 1.*b\.mp4"):
-        mh.FeatureDataset("features", table=write("list.txt", "b.mp4\n"), classes="folders")
+        mh.FeatureDataset("features", table=write("train.txt", "b.mp4\n"), classes="folders")
 
 
 @pytest.mark.parametrize("name", ["test.csv", "val_labels.csv", "testlist01.txt", "Validation/metadata.csv"])

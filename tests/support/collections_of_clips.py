@@ -7,6 +7,8 @@ from extraction import make_video
 from PIL import Image
 
 from midway_hub import MidwayImageProcessor
+from midway_hub.inference.core.array_files import Spool, read_arrays, read_metadata
+from midway_hub.media.lists.locations import LOCATION
 
 SMALL = {"processor": MidwayImageProcessor(fit="resize", size=(16, 16)), "keep": ["cls"]}
 
@@ -33,12 +35,10 @@ def lengths(data):
 
 def as_earlier_release(folder, listed_paths=None):
     """Remove from a folder's files what releases up to 0.9 did not record, and add the paths of their lists by name."""
-    from safetensors.numpy import load_file, save_file
-
-    from midway_hub.inference import read_metadata
-
-    for file in Path(folder).rglob("*.safetensors"):
-        new = ("location", "duration", "input_checksum")  # without the last, the file needs no checksum of its own
-        metadata = {key: text for key, text in read_metadata(file).items() if key not in new}
+    for file in [*Path(folder).rglob("*.safetensors")]:
+        metadata = {key: text for key, text in read_metadata(file).items() if key not in (LOCATION, "duration")}
         listed = {"listed_path": listed_paths[file.stem]} if listed_paths else {}
-        save_file(load_file(file), file, metadata | listed)
+        with Spool(file.parent) as spool:
+            for name, rows in read_arrays(file, lambda _: True).items():
+                spool.append(name, rows)
+            spool.save(file, metadata | listed, "safetensors")

@@ -38,6 +38,7 @@ _OFFSET = re.compile(r"-?\.?\d[\d.,:]* ?(m?s|sec\w*)?")  # unlike a date
 _CLOCK = re.compile(r"(?:(?:0 days )?(\d+):)?(\d+):([0-5]\d(?:[.,]\d+)?)")  # pandas writes the days of a Timedelta
 _TIME = r"(\d+(?::\d\d){0,2}(?:\.\d*)?)s?"
 _INTERVAL = re.compile(rf"[\[( ]*{_TIME} *(?:[,; –-]|to) *{_TIME} *(?:[\])].*)?")  # which others may follow
+_INTERVAL_TITLE = re.compile("segment|interval|time|second|frame|span|window|start")
 
 logger = logging.getLogger("midway_hub")
 
@@ -60,8 +61,10 @@ def parse_table(table: Table, positions: Iterable[int], file: Path | None) -> Cl
         times = _times(table, time_titles)
     else:
         others = _other_columns(table)
-        unused_numbers = [title for title, cells in others.items() if any(map(_OFFSET.fullmatch, cells))]
-        _refuse_bounds(table, unused_numbers, [title for title, cells in others.items() if _are_intervals(cells)])
+        numeric = [title for title, cells in others.items() if any(map(_OFFSET.fullmatch, cells))]
+        pairs = [title for title, cells in others.items() if _are_ascending_pairs(cells)]
+        _refuse_bounds(table, numeric, [title for title in pairs if _are_times(title, others[title])])
+        unused_numbers = [*dict.fromkeys([*numeric, *pairs])]
 
     clips = [
         ListedClip(
@@ -105,8 +108,13 @@ def _other_columns(table: Table) -> dict[str, list[str]]:
     return {title: [cells[column] for _, cells in table.rows if cells[column]] for column, title in others}
 
 
-def _are_intervals(cells: Iterable[str]) -> bool:
-    """Return whether each cell has two times, as `[0.5, 2.0]` or `0:01-0:05`, and mostly the earlier one first."""
+def _are_times(title: str, pairs: Iterable[str]) -> bool:
+    """Return whether pairs of numbers are times. Whole ones, such as the ages `18-25`, need a title that says so."""
+    return _INTERVAL_TITLE.search(title) is not None or any(re.search("[.:s]", pair) for pair in pairs)
+
+
+def _are_ascending_pairs(cells: Iterable[str]) -> bool:
+    """Return whether each cell has two numbers, as `[0.5, 2.0]` or `0:01-0:05`, and mostly the smaller one first."""
     balance = 0
     for cell in cells:
         if not (interval := _INTERVAL.fullmatch(cell)) or NUMBER.fullmatch(cell):  # as with a decimal comma

@@ -66,12 +66,13 @@ def read_class_index(index: Path) -> dict[str, str]:
 
 
 def _label_column(listed: ClipList) -> int:
-    """Return the first of the candidates that group the rows as the column `label` does, or else as all others do."""
+    """Return the first of the candidates that group the rows as a filled column `label` does, or else as all do."""
     titles = listed.label_columns
     if len(titles) == 1:
         return 0
     groupings = [_grouping(clip.labels[column] for clip in listed.clips) for column in range(len(titles))]
-    deciding = [each for title, each in zip(titles, groupings, strict=True) if title == "label"] or groupings
+    deciding = [each for title, each in zip(titles, groupings, strict=True) if title == "label" and any(each)]
+    deciding = deciding or groupings
     if any(each != deciding[0] for each in deciding):
         raise ValueError(
             f"{listed.name} has the columns {' and '.join(titles)}, each of which could be the label, but they group "

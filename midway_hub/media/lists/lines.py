@@ -16,7 +16,12 @@ _OTHER_HEADER = re.compile(r'"?([a-z_ ]+)"?[\t,;|] *"?(labels?|class|(label|clas
 _DELIMITER = re.compile(r"\s*?([\t,;|])")
 _FRAME_COUNT_AND_LABEL = re.compile(r"\d+\s+(\d+)")
 _NUMBER = r"[+-]?\.?\d[\d.:]*"
-_TWO_NUMBERS = re.compile(rf"^{_NUMBER}[\s,]+{_NUMBER}([\s,]|$)|\s{_NUMBER}\s+{_NUMBER}$")  # first or last
+_MORE_COLUMNS = re.compile(
+    rf"^{_NUMBER}[\s,]+{_NUMBER}([\s,]|$)"  # two numbers before the label,
+    rf"|[\s,]{_NUMBER}[\s,]+{_NUMBER}$"  # or after it
+    rf"|^\d+[.:][\d.:]+-{_NUMBER}"  # as in `1.5-3.0 wave`
+    r"|^[^][(){}]*,\S"  # as in `wave,train`, unlike a comma in a sentence or in a list of classes
+)
 _REMARK = re.compile(r"(^|\s)#.*")
 
 type IsClip = Callable[[str], object]
@@ -77,7 +82,7 @@ def _with_label(clip: ListedClip, rest: str, listing: Path) -> ListedClip:
         return clip._replace(labels=(counted[1],), has_frame_count=True)
 
     delimiter = match[1] if (match := _DELIMITER.match(rest)) else "\t"  # a label may contain spaces
-    if delimiter in label or _TWO_NUMBERS.search(label):
+    if delimiter in label or _MORE_COLUMNS.search(label):
         raise ValueError(
             f"{listing}, line {clip.line}: expected one label after {clip.path}, got {shown(label)}; for more columns, "
             "add a header such as path,label,split or path,time_start,time_end,label"

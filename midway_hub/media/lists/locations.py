@@ -20,7 +20,7 @@ from midway_hub.media.finding import IMAGE_SUFFIXES, VIDEO_SUFFIXES
 from midway_hub.media.lists.paths import normal_path
 from midway_hub.media.splits import is_split_name, split_in_name, split_of_parent
 
-LOCATION = "location"  # key of a file's metadata
+LOCATION = "source_location"  # key of a file's metadata
 FOLDER_DIGITS = 8  # of a digest
 ROW_DIGITS = 16
 EXTENSIONS = frozenset((*VIDEO_SUFFIXES, *IMAGE_SUFFIXES))
@@ -35,7 +35,8 @@ class Reference(NamedTuple):
         path: Its `normal_path`.
         folders: Those of its path, without `..`.
         name: The rest of its path, which may lack the extension.
-        split: `train`, `val` or `test`: by the row's cell, else by the table's name, else by its folder. May be empty.
+        split: `train`, `val` or `test`, by a name in the row's cell, else by the table's name, else by its folder.
+            It is empty if none of these tells.
         stated_split: The same, but without a folder that may be a project's, such as `dev` or `test_drive`.
         digest: Identifies the row by its path, its split and the table's name; empty in a data frame.
         absolute: The digests of all folders of its path, taking that as relative to the table; none in a data frame.
@@ -72,8 +73,9 @@ class ReferenceMaker:
         path = normal_path(text)
         *parts, name = path.split("/")
         folders = tuple([part for part in parts if part not in ("", "..")])
-        split = split_in_name(split_cell) or self._split
-        stated_split = split_in_name(split_cell) or self._stated_split
+        split, stated_split = self._split, self._stated_split
+        if any(map(str.isalpha, split_cell)):  # and not the number of a fold
+            split = stated_split = split_in_name(split_cell)
         if not self._name:
             return Reference(path, folders, name, split, stated_split, "", (), in_split_table=False)
 
@@ -82,6 +84,21 @@ class ReferenceMaker:
         return Reference(
             path, folders, name, split, stated_split, digest, above + _digests(folders), self._is_split_table
         )
+
+
+class Rank(NamedTuple):
+    """How well a location fits a row. The largest is the best, and earlier fields count more."""
+
+    folders_from_table: int  # all of the location's, if the row's path leads there from the table's folder; else 0
+    is_listed: bool  # whether the video was extracted for this row
+    is_equal: bool  # whether the row has its whole path, with or without the root
+    is_confirmed: bool
+    has_exact_name: bool  # rather than a name without the extension
+
+    @property
+    def is_direct(self) -> bool:
+        """Whether more speaks for the location than that the ends of the paths agree."""
+        return bool(self.folders_from_table or self.is_listed or self.is_equal)
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,10 +159,19 @@ class Location:
         """Return whether these folders end with the digests of some others, or the reverse."""
         return all(map(str.__eq__, reversed(self.folders), reversed(folders), strict=False))
 
-    def rank(self, row: Reference) -> tuple[int, ...]:
-        """Return a key that is largest for the best of the locations that fit a row."""
-        is_equal = len(row.folders) in (self.depth, len(self.folders))
-        return self._folders_at(row), row.digest in self.rows, is_equal, self.confirms(row), row.name == self.name
+    def rank(self, row: Reference) -> Rank:
+        """Return how well this location fits a row."""
+        return Rank(
+            folders_from_table=self._folders_at(row),
+            is_listed=row.digest in self.rows,
+            is_equal=len(row.folders) in (self.depth, len(self.folders)),
+            is_confirmed=self.confirms(row),
+            has_exact_name=row.name == self.name,
+        )
+
+    def may_be(self, other: Location) -> bool:
+        """Return whether two locations can be those of one video, as seen from different roots."""
+        return self.name == other.name and self.ends_like(other.folders)
 
     def confirms(self, row: Reference) -> bool:
         """Return whether enough is recorded to be sure of the split of a row that fits."""

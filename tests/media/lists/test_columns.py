@@ -45,6 +45,12 @@ def test_other_pairs_are_no_intervals(read, cell):
     assert read("note", cell) == [None]
 
 
+@pytest.mark.parametrize(("title", "cell"), [("age", "18-25"), ("size", '"(480, 640)"'), ("verbs", '"[0, 2]"')])
+def test_whole_pairs_are_only_named(read, caplog, title, cell):
+    assert read(title, cell) == [None]
+    assert f" {title} " in caplog.text
+
+
 @pytest.mark.parametrize(
     ("cells", "seconds"),
     [

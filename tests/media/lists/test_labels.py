@@ -46,6 +46,7 @@ def test_column_of_labels(table, titles, rows, expected):
     [
         ("category,class_id", ["sport,0", "sport,1"], "category and class_id"),
         ("action,target", ["a,0", ",1"], "action and target"),
+        ("label,class_name", [",x", ",y"], "class_name and label"),
         ("label,Label", ["a,0", "a,1"], "label and label"),
         *(("label", ["a", cell], "line 3") for cell in ('"[0, 2]"', "[a]", "a;b", "a | b", '"(a, b)"', "2 3")),
     ],

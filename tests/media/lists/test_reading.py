@@ -56,6 +56,9 @@ def test_forms_of_a_labelled_list(text, encoding):
         ("a.mp4;-1 +2.5", r"-1 \+2.5"),
         ("a.mp4 0:01 0:05 wave", "0:01 0:05"),
         ("a.mp4 wave 1.5 3.0", "wave 1.5 3.0"),
+        ("a.mp4;wave, 1.5, 3", "wave, 1.5, 3"),
+        ("a.mp4 1.5-3.0 wave", "1.5-3.0 wave"),
+        ("a.mp4 wave,test", "wave,test"),
         (f"{KINETICS}wave,x,9,3,val", "9 and 3"),
     ],
 )
