@@ -89,10 +89,10 @@ def table_of(folder: Path) -> Path:
 
 
 def write_intervals(folder: Path) -> Path:
-    """Write a table with overlapping intervals of each video of a collection. Each contains the video's first frame."""
+    """Write a table with overlapping intervals of each video of a collection. Each is within the first two frames."""
     header, *videos = table_of(folder).read_text(encoding="utf-8").splitlines()
     draw = random.Random(0)
-    rows = [f"{video},0.00,{draw.uniform(0.01, 1):.6f}" for video in videos for _ in range(INTERVALS)]
+    rows = [f"{video},0.00,{draw.uniform(0.001, 0.01):.6f}" for video in videos for _ in range(INTERVALS)]
     table = folder.with_name("intervals.csv")
     table.write_text("\n".join([f"{header},time_start,time_end", *rows]), encoding="utf-8")
     return table
