@@ -46,6 +46,8 @@ def pytest_xdist_auto_num_workers() -> int:
 def pytest_runtest_setup(item) -> None:
     if item.get_closest_marker("gpu") and not torch.cuda.is_available():
         pytest.skip("needs a CUDA device")
+    if item.get_closest_marker("posix") and os.name != "posix":
+        pytest.skip("needs POSIX")
 
 
 def pytest_terminal_summary(terminalreporter) -> None:

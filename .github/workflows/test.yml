@@ -22,7 +22,7 @@ jobs:
       - uses: actions/setup-python@v7
         with: {python-version-file: .python-version}
       - run: PYTHON=python .ci/run
-  windows:  # the portable tests, on the installed package
+  windows:  # the portable tests on the installed package, then the quick tests of the library
     runs-on: windows-latest
     timeout-minutes: 60
     steps:
@@ -32,7 +32,10 @@ jobs:
         with: {python-version-file: .python-version}
       - run: pip install ".[train,peers,export,parquet]" pytest
       - run: pytest -m portable -o pythonpath=tests/support tests/package/test_portable.py tests/package/test_doc_snippets.py
-  latest-python:  # likewise, without the extras `export` and `flow`: ONNX Runtime and h5py have no build for it
+      - run: pip install ".[dev]"
+      - run: pytest -n auto -m "not (slow or whole)" tests/dataset tests/inference tests/jobs tests/media tests/models/storage
+        env: {OMP_NUM_THREADS: "1"}
+  latest-python:  # the portable tests, without the extras `export` and `flow`: ONNX Runtime and h5py have no build for it
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:

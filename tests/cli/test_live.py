@@ -1,7 +1,6 @@
 """The live command without a browser: what it writes, how Ctrl+C ends it, and what it refuses in a sentence."""
 
 import json
-import os
 import signal
 import time
 
@@ -41,7 +40,7 @@ def test_a_video_is_watched_without_a_browser(film, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(os.name != "posix", reason="signals are POSIX's")
+@pytest.mark.posix
 def test_ctrl_c_is_the_way_to_end_and_the_video_is_whole(film, tmp_path):
     process = Python(
         "-m", "midway_hub.cli", "live", film, "--loop", "--headless", "-o", tmp_path / "live.mp4", "--size", 64

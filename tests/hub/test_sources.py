@@ -77,10 +77,8 @@ def test_damaged_json_is_reported(tmp_path: Path, text: bytes) -> None:
 
 # -- what is no file -----------------------------------------------------------------------------------------------
 
-needs_pipes = pytest.mark.skipif(not hasattr(os, "mkfifo"), reason="the system has no named pipes")
 
-
-@needs_pipes
+@pytest.mark.posix
 @pytest.mark.parametrize("name", [WEIGHTS, "config.json", "model.safetensors.index.json"])
 def test_pipe_inside_checkpoint_is_refused(tmp_path: Path, name: str) -> None:
     folder = write(tmp_path / "net", {file: data for file, data in sharded().items() if file != name})
@@ -89,7 +87,7 @@ def test_pipe_inside_checkpoint_is_refused(tmp_path: Path, name: str) -> None:
         resolve(folder)
 
 
-@needs_pipes
+@pytest.mark.posix
 @pytest.mark.parametrize("name", ["best.safetensors", "best.pth", "config.json"])
 def test_pipe_as_checkpoint_is_refused(tmp_path: Path, name: str) -> None:
     os.mkfifo(tmp_path / name)
@@ -102,7 +100,7 @@ def test_pipe_as_checkpoint_is_refused(tmp_path: Path, name: str) -> None:
         resolve(path)
 
 
-@pytest.mark.skipif(not Path("/dev/zero").is_char_device(), reason="the system has no /dev/zero")
+@pytest.mark.posix
 def test_device_as_checkpoint_is_refused(tmp_path: Path) -> None:
     (tmp_path / "best.safetensors").symlink_to("/dev/zero")
     with pytest.raises(OSError, match=r"device.*regular file"):

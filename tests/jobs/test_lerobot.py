@@ -122,6 +122,7 @@ def test_rerun_replaces_hard_links(net, dataset, tmp_path):
     assert contents(tmp_path) == before
 
 
+@pytest.mark.posix
 def test_dataset_in_hub_cache(net, dataset, tmp_path):
     snapshot = tmp_path / "snapshots/main"
     (tmp_path / "blobs").mkdir()

@@ -2,7 +2,6 @@
 
 import csv
 import json
-import os
 import sys
 import threading
 from codecs import BOM_UTF8
@@ -407,7 +406,7 @@ def test_motion_files_are_read_as_one_table(tiny_net, videos, tmp_path, format):
         ("a=1.png", "a=1.png"),
         ("走.png", "走.png"),
         pytest.param(
-            os.fsdecode(b"caf\xe9.png"),
+            "caf\udce9.png",  # a name in Latin-1
             r"caf\xe9.png",
             marks=pytest.mark.skipif(sys.platform != "linux", reason="names must be Unicode"),
         ),

@@ -2,7 +2,6 @@
 
 import functools
 import shutil
-import signal
 from pathlib import Path
 
 import pytest
@@ -11,7 +10,9 @@ from lerobot_dataset import make_dataset
 from processes import Python, run_python
 from tiny_networks import make_net_with_heads
 
-pytestmark = pytest.mark.whole
+pytestmark = [pytest.mark.whole, pytest.mark.posix]
+
+KILLED = -9  # the exit code after SIGKILL, which Windows does not define
 
 JOBS = {
     "features": "features ../videos -o out",
@@ -114,7 +115,7 @@ def assert_recovers(root, job, event, exit_code):
 
 @pytest.mark.parametrize("job", JOBS)
 def test_killed_job_ends_with_the_same_bytes(root, job):
-    assert_recovers(root, job, "kill", -signal.SIGKILL)
+    assert_recovers(root, job, "kill", KILLED)
 
 
 @pytest.mark.parametrize("job", JOBS_BY_WRITER)
@@ -124,7 +125,7 @@ def test_job_ends_with_the_same_bytes_after_a_full_disk(root, job):
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("job", ["features", "flow", "segment"])
-@pytest.mark.parametrize(("event", "exit_code"), [("kill", -signal.SIGKILL), ("full disk", 1), ("none", 0)])
+@pytest.mark.parametrize(("event", "exit_code"), [("kill", KILLED), ("full disk", 1), ("none", 0)])
 def test_job_ends_with_the_same_bytes_in_threads(root, job, event, exit_code):
     assert_recovers(root, job, f"{event}, in threads", exit_code)
 

@@ -4,7 +4,6 @@ import contextlib
 import gzip
 import io
 import os
-import signal
 import socket
 import subprocess
 import sys
@@ -321,11 +320,11 @@ def test_a_killed_transfer_leaves_no_copy(site: str, tmp_path: Path) -> None:
         deadline = time.monotonic() + 60
         while process.poll() is None and not list(tmp_path.rglob("*.incoming")) and time.monotonic() < deadline:
             time.sleep(0.02)
-        process.send_signal(signal.SIGKILL)
+        process.kill()
     assert [path.suffix for path in tmp_path.rglob("*") if path.is_file()] == [".incoming"]
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="needs a limit on file size")
+@pytest.mark.posix
 def test_a_full_disk_is_an_error_that_leaves_nothing(site: str, tmp_path: Path) -> None:
     limit = "import resource; resource.setrlimit(resource.RLIMIT_FSIZE, (4096, 4096))"
     with cached_elsewhere(f"{site}/good", tmp_path, before=limit) as process:

@@ -74,6 +74,7 @@ def test_what_systems_and_drives_leave_beside_files_counts_nowhere(tmp_path, fil
 
 
 @finders
+@pytest.mark.posix
 def test_folders_on_other_disks_are_followed_and_loops_and_dead_links_stop_nothing(tmp_path, files, find):
     root = make(tmp_path / "data", *files.split())
     wanted = find(root)
@@ -87,6 +88,7 @@ def test_folders_on_other_disks_are_followed_and_loops_and_dead_links_stop_nothi
     assert find(root) == wanted
 
 
+@pytest.mark.posix
 def test_a_folder_that_is_reached_twice_counts_once_and_keeps_the_name_that_it_had(tmp_path):
     make(tmp_path, "run_1/a.mp4")
     (tmp_path / "latest").symlink_to("run_1")
@@ -95,6 +97,7 @@ def test_a_folder_that_is_reached_twice_counts_once_and_keeps_the_name_that_it_h
     assert [source.name for source in find_clips(tmp_path, PAIRS).items] == ["b.mp4", "run_1/a.mp4"]
 
 
+@pytest.mark.posix
 def test_what_cannot_be_read_is_named_and_the_rest_goes_on(tmp_path, monkeypatch, caplog):
     make(tmp_path, "a.mp4", "locked/b.mp4")
     (tmp_path / "c.mp4").symlink_to("annex/c.mp4")

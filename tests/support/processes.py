@@ -21,13 +21,20 @@ import types
 from pathlib import Path
 from unittest.mock import patch
 
+import pytest
 from locations import MODULES
+
+
+def _forking_context():
+    if os.name != "posix":
+        pytest.skip("needs POSIX")
+    return multiprocessing.get_context("forkserver")
 
 
 @functools.cache
 def fork_server():
     """Return the multiprocessing context of the server."""
-    context = multiprocessing.get_context("forkserver")
+    context = _forking_context()
     context.set_forkserver_preload(["preloaded"])
     with patch.dict(os.environ, PYTHONPATH=MODULES, OMP_NUM_THREADS="1"):
         multiprocessing.forkserver.ensure_running()
@@ -45,8 +52,8 @@ def _bare_server():
 
 def start_process(target, *arguments: object, bare: bool = False) -> multiprocessing.Process:
     """Call a function in a new process."""
+    context = _forking_context() if bare else fork_server()
     server = _bare_server() if bare else multiprocessing.forkserver
-    context = multiprocessing.get_context("forkserver") if bare else fork_server()
     process = context.Process(target=target, args=arguments)
     with patch("multiprocessing.forkserver.connect_to_new_process", server.connect_to_new_process):
         process.start()

@@ -17,7 +17,7 @@ from midway_hub.training.data.flow.files import read_frame, read_mask
 from midway_hub.training.evaluation.labelled_videos import read_mat_array
 from midway_hub.training.recipes import read_recipe
 
-pytestmark = pytest.mark.skipif(not hasattr(os, "mkfifo"), reason="the system has no named pipes")
+pytestmark = pytest.mark.posix
 
 DOORS = {
     "flow.flo": read_flow,

@@ -51,6 +51,7 @@ def test_a_shortened_name_keeps_its_ending_and_whole_letters(tmp_path):
     assert short.partition("~")[0].strip("走") == ""
 
 
+@pytest.mark.posix
 def test_names_that_are_no_text_are_shortened_too(tmp_path):
     name = os.fsdecode(b"\xff" * 250)
     assert len(os.fsencode(name_with_suffix(name, ".npz", tmp_path))) <= 255
@@ -87,7 +88,7 @@ def test_pictures_of_items_have_names_that_fit(tmp_path, name):
 
 
 def test_a_name_that_is_no_utf8_comes_back_from_a_json_record(tmp_path):
-    record = {"sources": [os.fsdecode(b"caf\xe9.mp4"), "Straße.mp4"]}
+    record = {"sources": ["caf\udce9.mp4", "Straße.mp4"]}
     write_json(tmp_path / "record.json", record)
     assert read_json(tmp_path / "record.json", "") == record
 

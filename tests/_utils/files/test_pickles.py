@@ -82,7 +82,7 @@ LIVE: dict[str, tuple[Callable[[str], object], str]] = {
 }
 
 
-@pytest.mark.skipif(os.name != "posix", reason="the attacks call the posix module")
+@pytest.mark.posix
 @pytest.mark.parametrize("archive", [True, False])
 @pytest.mark.parametrize("attack", LIVE)
 def test_code_is_refused_and_not_run(attack: str, archive: bool, tmp_path: Path) -> None:

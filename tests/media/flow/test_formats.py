@@ -694,7 +694,7 @@ def test_a_pfm_with_something_else_before_its_numbers_is_refused(tmp_path, heade
         read_flow(tmp_path / "a.pfm")
 
 
-@pytest.mark.skipif(not hasattr(os, "mkfifo"), reason="this system has no pipes in folders")
+@pytest.mark.posix
 @pytest.mark.parametrize("suffix", FLOW_SUFFIXES)
 def test_a_pipe_is_refused_at_once(tmp_path, suffix):
     os.mkfifo(tmp_path / f"a{suffix}")

@@ -154,7 +154,7 @@ def append(clip):
 
 
 def touch(clip):
-    os.utime(clip, ns=(clip.stat().st_atime_ns, clip.stat().st_mtime_ns + 1))
+    os.utime(clip, ns=(clip.stat().st_atime_ns, clip.stat().st_mtime_ns + 100))  # the resolution of NTFS
 
 
 @pytest.mark.parametrize("change", [replace_by_longer, replace_by_equal_size_and_time, append, touch])

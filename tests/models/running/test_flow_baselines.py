@@ -225,6 +225,7 @@ def test_damaged_weights_are_refused_by_name(tmp_path, name, content):
         RAFT("small", weights=tmp_path / name)
 
 
+@pytest.mark.posix
 def test_weights_that_are_a_pipe_are_refused_rather_than_waited_for(tmp_path):
     os.mkfifo(tmp_path / "raft.pth")
     with pytest.raises(IrregularFileError, match=r"raft\.pth is a named pipe"):

@@ -110,6 +110,7 @@ def test_training_starts_from_a_composition(tmp_path):
 
 
 @pytest.mark.whole
+@pytest.mark.posix
 def test_files_are_linked_and_lone_head_refused(tmp_path, monkeypatch):
     weights = tmp_path / "weights"
     monkeypatch.setattr(registry.lookup, "weights_folder", lambda: weights)

@@ -618,9 +618,8 @@ def test_non_scalar_and_cyclic_settings_are_skipped(tmp_path: Path) -> None:
     assert training["args"] == {"gpus": 8}
 
 
+@pytest.mark.posix
 def test_pipe_is_refused(tmp_path: Path) -> None:
-    if not hasattr(os, "mkfifo"):
-        pytest.skip("the system has no named pipes")
     os.mkfifo(tmp_path / "authors.pth")
     with pytest.raises(OSError, match=r"authors\.pth is a named pipe"):
         convert_checkpoint(tmp_path / "authors.pth", tmp_path / "out")
@@ -686,6 +685,7 @@ def test_failed_overwriting_keeps_the_old_checkpoint(tiny: Path) -> None:
     assert names_in(tiny.parent) == ["authors.pth", "bad.pth", "out"]
 
 
+@pytest.mark.posix
 def test_linked_destination_and_missing_parents(tiny: Path) -> None:
     (tiny.parent / "real").mkdir()
     (tiny.parent / "link").symlink_to(tiny.parent / "real")
@@ -704,6 +704,7 @@ def full_disk() -> Iterator[None]:
     signal.signal(signal.SIGXFSZ, handler)
 
 
+@pytest.mark.posix
 def test_full_disk_leaves_nothing(tiny: Path, full_disk: None) -> None:
     with pytest.raises(ConversionError, match=r"nothing was written: .*File too large"):
         convert_checkpoint(tiny, tiny.parent / "out")
@@ -742,6 +743,7 @@ def killed_conversion(source: Path, out: Path, function: str, call: int, **optio
     [("torch.isfinite", 1), ("torch.isfinite", 300), ("os.fsync", 1), ("os.fsync", 4), ("Path.replace", LAST_REPLACE)],
 )
 @pytest.mark.whole
+@pytest.mark.posix
 def test_killed_conversion_can_be_repeated(function: str, call: int, tiny: Path) -> None:
     out = tiny.parent / "out"
     killed_conversion(tiny, out, function, call)
@@ -754,6 +756,7 @@ def test_killed_conversion_can_be_repeated(function: str, call: int, tiny: Path)
 
 @pytest.mark.parametrize("function", ["Path.rename", "Path.replace"], ids=["setting the old aside", "publishing"])
 @pytest.mark.whole
+@pytest.mark.posix
 def test_killed_overwriting_loses_no_checkpoint(function: str, tiny: Path) -> None:
     out = tiny.parent / "out"
     convert_checkpoint(tiny, out)
