@@ -6,10 +6,10 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from midway_hub.models.config import normalise_layers
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.network import MidwayNetwork, Network
 from midway_hub.models.processing.validation import need_finite
+from midway_hub.models.rules import normalise_layers
 
 MAX_QUANTILE_ROWS = 1_000_000
 """The most rows that the colour scale is fitted on; torch.quantile accepts at most 16 times as many."""

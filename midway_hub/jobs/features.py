@@ -30,9 +30,9 @@ from midway_hub.jobs.pair_spans import PairSpans
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.inputs import open_source
 from midway_hub.media.sources import Inputs, Source, StrPath
-from midway_hub.models.config import normalise_layers
 from midway_hub.models.network import MidwayNetwork, Network, OutputFormat
 from midway_hub.models.processing import MidwayImageProcessor
+from midway_hub.models.rules import normalise_layers
 
 KEEPABLE = ("last", "cls")
 

@@ -1,62 +1,53 @@
 """The hyperparameters of a Midway Network's architecture, and their validation."""
 
 import copy
-import inspect
-import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from numbers import Integral
-from pathlib import Path
 from typing import Any, ClassVar, Self, cast
 
-from transformers import PreTrainedConfig
 from transformers.backbone_utils import BackboneConfigMixin
 
-from midway_hub import registry
 from midway_hub._utils.files.addresses import SavedLocally
 from midway_hub._utils.messages import shown
+from midway_hub.hub.configs import ConfigLookupMixin
 from midway_hub.media.labels import IGNORE
+from midway_hub.models.auto.base_configs import LabelledConfig
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.heads.base import HeadConfig, head_config
-from midway_hub.models.rules import LARGEST, SWITCH, WIDTH, PartConfig, Rule, between, check, is_number, one_of
+from midway_hub.models.rules import (
+    SWITCH,
+    WIDTH,
+    PartConfig,
+    Rule,
+    between,
+    check,
+    checked_precision,
+    is_number,
+    one_of,
+    optional,
+)
+from midway_hub.registry import HEAD_TASKS
 
 WARP_PREDICTORS = ("warp", "subpatch_warp")
 MAX_SIZE = 16_384
 """Upper limit of widths and sizes: above any real network, but low enough to build without exhausting memory."""
 MAX_COUNT = 1024  # likewise, of blocks, heads and other small counts
 MAX_MLP_RATIO = 64
-MOST_LABELS = 65_536
-DEFAULT_LABELS = ("LABEL_0", "LABEL_1")  # those of transformers
-LABEL_KEYWORDS = ("num_labels", "id2label", "label2id")
-PRECISIONS = ("float32", "float16", "bfloat16", "float64")
-
 
 RULES: dict[str, Rule] = {
     **dict.fromkeys(("image_size", "embed_dim", "num_motion_tokens", "motion_dim"), between(1, MAX_SIZE)),
     **dict.fromkeys(("patch_size", "num_channels", "depth", "midway_depth", "predictor_depth"), between(1, MAX_COUNT)),
     **dict.fromkeys(("num_heads", "midway_heads", "backward_heads", "predictor_heads"), between(1, MAX_COUNT)),
     **dict.fromkeys(("num_registers", "position_dim"), between(0, MAX_COUNT)),
-    **dict.fromkeys(
-        ("projection_dim", "encoder_image_size"),
-        (f"an integer from 1 to {LARGEST}, or None", lambda value: value is None or WIDTH[1](value)),
-    ),
+    **dict.fromkeys(("projection_dim", "encoder_image_size"), optional(WIDTH)),
     **dict.fromkeys(("dynamics", "backward", "refinement", "gating"), SWITCH),
-    "drop_path_rate": ("at least 0 and below 1", lambda value: is_number(value) and 0 <= value < 1),
-    "initializer_range": ("between 0 and 1", lambda value: is_number(value) and 0 <= value <= 1),
-    "mlp_ratio": (
-        f"above 0 and at most {MAX_MLP_RATIO}",
-        lambda value: is_number(value) and 0 < value <= MAX_MLP_RATIO,
-    ),
-    "layer_scale": (
-        "above 0 and at most 1, or None",
-        lambda value: value is None or (is_number(value) and 0 < value <= 1),
-    ),
-    "encoder_mlp_ratio": (
-        f"from 1 to {MAX_MLP_RATIO}, or None",
-        lambda value: value is None or (is_number(value) and 1 <= value <= MAX_MLP_RATIO),
-    ),
-    "encoder_source": ("an encoder's name, or None", lambda value: isinstance(value, str | None)),
+    "drop_path_rate": ("at least 0 and below 1", lambda x: is_number(x) and 0 <= x < 1),
+    "initializer_range": ("between 0 and 1", lambda x: is_number(x) and 0 <= x <= 1),
+    "mlp_ratio": (f"above 0 and at most {MAX_MLP_RATIO}", lambda x: is_number(x) and 0 < x <= MAX_MLP_RATIO),
+    "encoder_mlp_ratio": optional((f"from 1 to {MAX_MLP_RATIO}", lambda x: is_number(x) and 1 <= x <= MAX_MLP_RATIO)),
+    "layer_scale": optional(("above 0 and at most 1", lambda x: is_number(x) and 0 < x <= 1)),
+    "encoder_source": optional(("an encoder's name", lambda x: isinstance(x, str))),
     "position_resizing": one_of("dino", "bicubic", "antialiased"),
     "positions": one_of("learned", "rope"),
     "predictor": one_of("attention", *WARP_PREDICTORS),
@@ -80,23 +71,14 @@ class PairDecoderConfig(PartConfig):
             raise ValueError(f"the decoder's dim / heads must be a multiple of 4, got {self.dim} / {self.heads}")
 
 
-class ComparedConfig(PreTrainedConfig):
-    """Base of configurations that have their own `__init__`, which are equal only if all of their values are.
-
-    transformers makes each subclass a dataclass, whose generated comparison would see none of those arguments.
-    """
-
-    __eq__ = PreTrainedConfig.__eq__
-
-    def __init_subclass__(cls, **kwargs: Any) -> None:
-        cls.__eq__ = cls.__eq__  # type: ignore[method-assign]  # a dataclass replaces a method that is only inherited
-        super().__init_subclass__(**kwargs)
-
-
-class MidwayConfig(SavedLocally, BackboneConfigMixin, ComparedConfig):
+class MidwayConfig(ConfigLookupMixin, SavedLocally, BackboneConfigMixin, LabelledConfig):
     """Architecture of a Midway Network. The defaults are the ViT-S of the paper.
 
-    Args:
+    Pass any attribute as a keyword. The keywords common to all transformers configurations work too, and so do those of
+    DINOv2's for use as a backbone: `out_features` (`stem`, `stage1`, ..., one per block) or `out_indices`,
+    `apply_layernorm` and `reshape_hidden_states`.
+
+    Attributes:
         image_size: Size in pixels of the square frames for which the position embeddings are stored.
         patch_size: Patch size in pixels.
         num_channels: Number of input channels.
@@ -152,10 +134,9 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, ComparedConfig):
         head_normalisation: `image_mean` and `image_std` by task, for attached heads that were trained on frames
             normalised differently from this network's.
         initializer_range: Standard deviation of the truncated normal used to initialise weights.
-        **kwargs: Arguments common to all transformers configurations, and those of DINOv2's for use as a backbone:
-            `out_features` (`stem`, `stage1`, ..., one per block) or `out_indices`, `apply_layernorm` and
-            `reshape_hidden_states`. `num_frames` is the length of a video classifier's clips. The segmentation loss
-            ignores the label `semantic_loss_ignore_index` or `loss_ignore_index`, and always 255, which marks padding.
+        num_frames: Length of a video classifier's clips.
+        semantic_loss_ignore_index: A label that the segmentation loss ignores besides 255, which marks padding.
+        loss_ignore_index: The same, by the name that UperNet has for it.
 
     Raises:
         ValueError: A value is out of range, is not divisible by another as required, or conflicts with its transformers
@@ -164,158 +145,78 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, ComparedConfig):
 
     model_type = "midway"
     attribute_map = {"hidden_size": "embed_dim", "num_hidden_layers": "depth", "num_attention_heads": "num_heads"}  # noqa: RUF012
-    # Settings of transformers' classes, which `config.json` has only where they are set
+
+    image_size: int = 224
+    patch_size: int = 16
+    num_channels: int = 3
+    embed_dim: int = 384
+    depth: int = 12
+    num_heads: int = 6
+    positions: str = "learned"
+    position_resizing: str = "dino"
+    encoder_image_size: int | None = None
+    encoder_mlp_ratio: float | None = None
+    encoder_source: str | None = None
+    num_registers: int = 0
+    layer_scale: float | None = None
+    mlp_ratio: float = 4.0
+    drop_path_rate: float = 0.0
+    dynamics: bool = True
+    levels: Sequence[int] = (8, 5, 2)
+    num_motion_tokens: int = 10
+    motion_dim: int = 192
+    midway_depth: int = 4
+    midway_heads: int = 3
+    backward_heads: int = 6
+    predictor: str = "attention"
+    predictor_depth: int = 4
+    predictor_heads: int = 6
+    backward: bool = True
+    refinement: bool = True
+    gating: bool = True
+    projection_dim: int | None = None
+    position_dim: int = 0
+    encoder: dict[str, Any] | None = None
+    target_network: str = "ema"
+    pair_decoder: dict[str, Any] | None = None
+    flow_head: dict[str, Any] | None = None
+    segmentation_head: dict[str, Any] | None = None
+    head_normalisation: dict[str, Any] | None = None
+    initializer_range: float = 0.02
+
+    # These are not fields, so that `config.json` has them only where they are set.
     apply_layernorm = True
     reshape_hidden_states = True
-    num_frames: int | None = None
-    labels_of = "segmentation"  # whose outputs `id2label` names: the segmentation head's, or a "video" classifier's
-    two_labels = False  # whether `DEFAULT_LABELS` were asked for, as by `num_labels=2`, and are not merely the default
-    semantic_loss_ignore_index = IGNORE  # a further label that the segmentation loss ignores, by SegFormer's name
-    loss_ignore_index = IGNORE  # the same by UperNet's
+    num_frames = cast(int | None, None)
+    semantic_loss_ignore_index = IGNORE
+    loss_ignore_index = IGNORE
     encoder_unfrozen = False  # set by `unfreeze_encoder`; saved only for a published encoder
 
-    # The `StoredWeights` that the model being built will get, also a published encoder's. They travel here because a
-    # subclass's constructor may take nothing else. `post_init` removes them.
-    stored_weights: Any = None
-
-    def __init__(
-        self,
-        *,
-        image_size: int = 224,
-        patch_size: int = 16,
-        num_channels: int = 3,
-        embed_dim: int = 384,
-        depth: int = 12,
-        num_heads: int = 6,
-        positions: str = "learned",
-        position_resizing: str = "dino",
-        encoder_image_size: int | None = None,
-        encoder_mlp_ratio: float | None = None,
-        encoder_source: str | None = None,
-        num_registers: int = 0,
-        layer_scale: float | None = None,
-        mlp_ratio: float = 4.0,
-        drop_path_rate: float = 0.0,
-        dynamics: bool = True,
-        levels: Sequence[int | float] = (8, 5, 2),
-        num_motion_tokens: int = 10,
-        motion_dim: int = 192,
-        midway_depth: int = 4,
-        midway_heads: int = 3,
-        backward_heads: int = 6,
-        predictor: str = "attention",
-        predictor_depth: int = 4,
-        predictor_heads: int = 6,
-        backward: bool = True,
-        refinement: bool = True,
-        gating: bool = True,
-        projection_dim: int | None = None,
-        position_dim: int = 0,
-        encoder: Mapping[str, Any] | str | None = None,
-        target_network: str = "ema",
-        pair_decoder: PairDecoderConfig | Mapping[str, Any] | None = None,
-        flow_head: HeadConfig | Mapping[str, Any] | None = None,
-        segmentation_head: HeadConfig | Mapping[str, Any] | None = None,
-        head_normalisation: Mapping[str, Mapping[str, Any]] | None = None,
-        initializer_range: float = 0.02,
-        **kwargs: Any,
-    ) -> None:
-        # Every named argument becomes an attribute of the same name.
-        arguments = locals()
-        for name in _DEFAULTS:
-            setattr(self, name, arguments[name])
-
-        # The parts are stored as plain data, so that transformers can save and compare them.
-        self.encoder = None if encoder is None else FrozenEncoderConfig.of(encoder).to_dict()
-        self.pair_decoder = None if pair_decoder is None else PairDecoderConfig.of(pair_decoder).to_dict()
-        self.flow_head = None if flow_head is None else head_config("flow", flow_head).to_dict()
-        self.segmentation_head = (
-            None if segmentation_head is None else head_config("segmentation", segmentation_head).to_dict()
-        )
-
+    def __post_init__(self, **kwargs: Any) -> None:
         for alias in self.attribute_map.keys() & kwargs.keys():
             self._set_by_alias(alias, kwargs.pop(alias))
-        if isinstance(levels, list | tuple):
-            self.levels = _level_blocks(levels, self.depth)
-        self.check_values()
-        _check_labels_and_precision(kwargs)
+        if isinstance(self.levels, list | tuple):
+            self.levels = _level_blocks(self.levels, self.depth)
 
-        # The stages of transformers' backbone interface
+        # The parts are stored as plain data, so that transformers can save and compare them.
+        if self.encoder is not None:
+            self.encoder = FrozenEncoderConfig.of(self.encoder).to_dict()
+        if self.pair_decoder is not None:
+            self.pair_decoder = PairDecoderConfig.of(self.pair_decoder).to_dict()
+        for task, head in self.head_configs.items():
+            setattr(self, f"{task}_head", head.to_dict())
+
+        self.check_values()
+        for name, value in (("dtype", self.dtype), ("torch_dtype", kwargs.get("torch_dtype"))):
+            if value is not None:
+                checked_precision(value, name=name)
+
         kwargs.pop("stage_names", None)  # derived; saved for readers of config.json only
         self.stage_names = ["stem", *(f"stage{i}" for i in range(1, self.depth + 1))]
         self.set_output_features_output_indices(
             out_features=kwargs.pop("out_features", None), out_indices=kwargs.pop("out_indices", None)
         )
-
-        # Unless labels were asked for, they are those of the segmentation head.
-        two_labels = kwargs.pop("two_labels", False) or kwargs.get("num_labels") == 2
-        super().__init__(**kwargs)  # which assigns the default labels
-        if self.label_names == DEFAULT_LABELS and not two_labels:
-            self.set_labels(self.head_labels if self.labels_of == "segmentation" else DEFAULT_LABELS)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        """Notice `config.num_labels = 2`, which leaves the same `id2label` as a configuration without labels has."""
-        super().__setattr__(name, value)
-        if name in ("num_labels", "id2label"):
-            self.__dict__.pop("two_labels", None)
-            if isinstance(self.id2label, Mapping) and tuple(self.id2label.values()) == DEFAULT_LABELS:
-                self.two_labels = True
-
-    @classmethod
-    def get_config_dict(
-        cls, pretrained_model_name_or_path: str | os.PathLike[str], **kwargs: Any
-    ) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Read a configuration as transformers does, or from the registry.
-
-        Args:
-            pretrained_model_name_or_path: As for `MidwayNetwork.from_pretrained`; or a `config.json`.
-            **kwargs: Passed on to transformers.
-
-        Returns:
-            The configuration's values, and the keywords that were not used.
-        """
-        from midway_hub.hub.repository import Repository
-        from midway_hub.hub.sources import locate
-        from midway_hub.hub.weight_files import with_absolute_encoder
-
-        access = {name: kwargs[name] for name in ("cache_dir", "local_files_only", "token") if name in kwargs}
-        if registry.is_encoder(pretrained_model_name_or_path):  # only its own library knows its shape
-            from transformers import MODEL_MAPPING  # the network's own module imports this one
-
-            net = MODEL_MAPPING[MidwayConfig].from_pretrained(str(pretrained_model_name_or_path), **access)
-            return net.config.to_dict(), kwargs
-
-        source: Any = locate(
-            pretrained_model_name_or_path, kwargs.pop("revision", None), kwargs.get("subfolder") or "", **access
-        )
-        if isinstance(source, registry.RegistryEntry):
-            if not source.bundled or source.base is not None or source.head_only:
-                values = registry.config_of(source)
-                return {key: value for key, value in values.items() if key not in LABEL_KEYWORDS}, kwargs
-            source = registry.bundled_folder(source)
-        elif isinstance(source, Repository):
-            source, kwargs["revision"] = source.repo_id, source.revision
-        else:
-            source = source.parent if source.suffix == ".safetensors" else source
-            kwargs.pop("subfolder", None)
-
-        try:
-            values, unused = super().get_config_dict(source, **kwargs)
-        except RecursionError:
-            raise ValueError(f"the configuration of {source} is nested too deeply") from None
-        return with_absolute_encoder(values, Path(source, kwargs.get("subfolder") or "")), unused
-
-    @classmethod
-    def from_dict(cls, config_dict: dict[str, Any], **kwargs: Any) -> Any:
-        """Make a configuration as transformers does. `LABEL_KEYWORDS` count as unused, since a model needs them too."""
-        if kwargs.get("name_or_path"):  # from `AutoConfig`, which reads the file itself
-            from midway_hub.hub.weight_files import with_absolute_encoder
-
-            config_dict = with_absolute_encoder(config_dict, Path(kwargs["name_or_path"]))
-        if not kwargs.get("return_unused_kwargs"):
-            return super().from_dict(config_dict, **kwargs)
-        config, unused = cast(Any, super().from_dict(config_dict, **kwargs))
-        return config, unused | {name: kwargs[name] for name in LABEL_KEYWORDS if name in kwargs}
+        super().__post_init__(**kwargs)
 
     @property
     def grid_size(self) -> int:
@@ -362,30 +263,14 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, ComparedConfig):
     @property
     def head_configs(self) -> dict[str, Any]:
         """The configurations of the heads, by task."""
-        stored = {task: getattr(self, f"{task}_head") for task in registry.HEAD_TASKS}
+        stored = {task: getattr(self, f"{task}_head") for task in HEAD_TASKS}
         return {task: head_config(task, values) for task, values in stored.items() if values is not None}
-
-    @property
-    def label_names(self) -> tuple[str, ...]:
-        """The names in `id2label`, in the order of their ids."""
-        return tuple(self.id2label[label] for label in sorted(self.id2label, key=int))
 
     @property
     def head_labels(self) -> tuple[str, ...]:
         """The names of the segmentation head's outputs; without one, the default labels of transformers."""
         head = self.segmentation_head
-        return DEFAULT_LABELS if head is None else head_config("segmentation", head).class_set().names
-
-    def set_labels(self, names: Sequence[str]) -> None:
-        """Set `id2label` and `label2id`."""
-        self.id2label = dict(enumerate(names))
-        self.label2id = {name: label for label, name in enumerate(names)}
-        self.__dict__.pop("two_labels", None)
-
-    @property
-    def asks_for_labels(self) -> bool:
-        """Whether `id2label` was set, rather than derived from the segmentation head or left at its default."""
-        return self.two_labels or self.label_names not in (self.head_labels, DEFAULT_LABELS)
+        return super().head_labels if head is None else head_config("segmentation", head).class_set().names
 
     def with_head(self, task: str, head: HeadConfig | Mapping[str, Any] | None) -> Self:
         """Return a copy with a head added, replaced or removed.
@@ -397,8 +282,8 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, ComparedConfig):
         Raises:
             ValueError: The head is invalid, or does not fit this architecture.
         """
-        if task not in registry.HEAD_TASKS:
-            raise ValueError(f"task must be one of {', '.join(registry.HEAD_TASKS)}, got {shown(task)}")
+        if task not in HEAD_TASKS:
+            raise ValueError(f"task must be one of {', '.join(HEAD_TASKS)}, got {shown(task)}")
         config = copy.deepcopy(self)
         values = None if head is None else head_config(task, head).to_dict()
         setattr(config, f"{task}_head", values)
@@ -482,52 +367,11 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, ComparedConfig):
     def _set_by_alias(self, alias: str, value: Any) -> None:
         """Set a hyperparameter by the name that transformers has for it."""
         name = self.attribute_map[alias]
-        if getattr(self, name) not in (value, _DEFAULTS[name]):
+        if getattr(self, name) not in (value, getattr(MidwayConfig, name)):
             raise ValueError(
                 f"{name}={shown(getattr(self, name))} conflicts with its alias {alias}={shown(value)}; pass only one"
             )
         setattr(self, name, value)
-
-
-def _check_labels_and_precision(values: Mapping[str, Any]) -> None:
-    """Check the common arguments of transformers, which has unclear errors for them, and no limit for `num_labels`."""
-    labels = values.get("num_labels")
-    if labels is not None and (type(labels) is not int or not 0 <= labels <= MOST_LABELS):
-        raise ValueError(f"num_labels must be an integer of at most {MOST_LABELS}, got {shown(labels)}")
-    for name in ("id2label", "label2id"):
-        if not isinstance(values.get(name), Mapping | None):
-            raise ValueError(f"{name} must be a mapping between class ids and names, got {shown(values[name])}")
-    for name in ("dtype", "torch_dtype"):
-        if values.get(name) is not None:
-            checked_precision(values[name], name=name)
-
-
-def checked_precision(value: Any, *, name: str = "dtype") -> str:
-    """Return the name of a precision, such as `"float16"`, given that name or a `torch.dtype`.
-
-    Raises:
-        ValueError: Weights cannot have this precision. The message refers to the value as `name`.
-    """
-    text = str(value).removeprefix("torch.")
-    if text not in PRECISIONS:
-        raise ValueError(f"{name} must be one of {', '.join(PRECISIONS)}, got {shown(value)}")
-    return text
-
-
-def normalise_layers(layers: Sequence[int] | None, depth: int) -> tuple[int, ...]:
-    """Turn block indices, which may count from the end, into indices from 0. None gives an empty tuple.
-
-    Raises:
-        ValueError: `layers` is not a sequence of integers, or a block does not exist.
-    """
-    if layers is None:
-        return ()
-    if isinstance(layers, Integral) or not all(isinstance(layer, Integral) for layer in layers):
-        raise ValueError(f"layers must be a sequence of block indices such as [2, 5, 8, -1], got {layers!r}")
-    wrong = [int(layer) for layer in layers if not -depth <= layer < depth]
-    if wrong:
-        raise ValueError(f"layers {wrong} do not exist: the encoder has blocks 0 to {depth - 1} (or -{depth} to -1)")
-    return tuple(int(layer) % depth for layer in layers)
 
 
 def _level_blocks(levels: Sequence[Any], depth: Any) -> list[Any]:
@@ -535,10 +379,3 @@ def _level_blocks(levels: Sequence[Any], depth: Any) -> list[Any]:
     if type(depth) is not int or not all(isinstance(level, float) and 0 < level <= 1 for level in levels):
         return list(levels)
     return list(dict.fromkeys(max(0, round(level * depth) - 1) for level in levels))
-
-
-_DEFAULTS = {
-    name: parameter.default
-    for name, parameter in inspect.signature(MidwayConfig.__init__).parameters.items()
-    if parameter.kind is parameter.KEYWORD_ONLY
-}

@@ -10,14 +10,16 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 
 from midway_hub.hub.weight_files import save_replacing
+from midway_hub.models.auto.base_configs import ComparedConfig
 from midway_hub.models.auto.global_state import quiet_loading, without_bars
-from midway_hub.models.config import ComparedConfig, MidwayConfig, normalise_layers
+from midway_hub.models.config import MidwayConfig
 from midway_hub.models.encoders.libraries import check_timm_name, load_timm
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.layers.recording import make_recordable, recorded
 from midway_hub.models.outputs import Features
 from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.models.processing.validation import check_values
+from midway_hub.models.rules import normalise_layers
 from midway_hub.models.storage.loading import align
 from midway_hub.models.storage.weight_checks import check_keys
 from midway_hub.models.storage.wrappers import check_loadable, tensor_shapes

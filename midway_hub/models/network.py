@@ -10,7 +10,7 @@ from midway_hub import registry
 from midway_hub._utils.warnings import warn_user
 from midway_hub.migrations.adapters import adapter_key_mapping
 from midway_hub.models import trainable
-from midway_hub.models.config import MidwayConfig, PairDecoderConfig, normalise_layers
+from midway_hub.models.config import MidwayConfig, PairDecoderConfig
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.dynamics.pair_decoder import PairDecoder
 from midway_hub.models.dynamics.projected import ProjectedDynamics
@@ -27,6 +27,7 @@ from midway_hub.models.outputs import ClipOutput, Features, FlowOutput, Motion, 
 from midway_hub.models.pretrained import MidwayPreTrainedModel
 from midway_hub.models.processing.validation import check_pair
 from midway_hub.models.provenance import FeatureOrigin
+from midway_hub.models.rules import normalise_layers
 from midway_hub.models.running.compilation import compile_network
 from midway_hub.models.running.dynamics import encode_clips
 from midway_hub.models.running.encoded_frame import Encode, EncodedFrame, Frames, Network, as_frame
@@ -40,6 +41,7 @@ from midway_hub.models.storage.default_heads import with_default_head
 from midway_hub.models.storage.head_hint import missing_head_error
 from midway_hub.models.storage.own_classes import rename_classes
 from midway_hub.models.storage.states import complete_encoders, omitted_encoder
+from midway_hub.models.storage.weight_checks import PENDING_WEIGHTS
 
 
 class MidwayNetwork(MidwayPreTrainedModel):
@@ -72,7 +74,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         super().__init__(config)
         if config.encoder is None:
             self.student = MidwayEncoder(config, drop_path_rate=config.drop_path_rate)
-        elif config.stored_weights is not None:
+        elif PENDING_WEIGHTS.get() is not None:
             self.add_module("student", UnloadedEncoder())
         else:
             self.student = published_encoder(config, encoder)

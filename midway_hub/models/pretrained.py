@@ -37,6 +37,7 @@ from midway_hub.models.storage.parts import stored_processor
 from midway_hub.models.storage.resolving import resolve_part
 from midway_hub.models.storage.saving import save_model
 from midway_hub.models.storage.upload import push_model, push_saved
+from midway_hub.models.storage.weight_checks import PENDING_WEIGHTS
 from midway_hub.models.storage.wrappers import unwrapped
 from midway_hub.registry import HeadSource
 
@@ -391,7 +392,8 @@ class MidwayPreTrainedModel(PreTrainedModel):
 
     def post_init(self) -> None:
         """Initialise weights and choose between fused and eager attention (`attn_implementation="eager"`)."""
-        if stored := self.config.__dict__.pop("stored_weights", None):
+        if stored := PENDING_WEIGHTS.get():
+            PENDING_WEIGHTS.set(None)  # a subclass may build further models, or call this method again
             stored.check(self)
         with TRANSFORMERS_LOCK:
             super().post_init()

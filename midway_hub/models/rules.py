@@ -1,13 +1,16 @@
 """Validation of configuration values, and the base of the configurations of a network's parts."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields
+from numbers import Integral
 from typing import Any, ClassVar, Self
 
 from midway_hub._utils.messages import shown
 
 LARGEST = 8192
 """Upper limit of a head's widths, windows and grids, so that a wrong configuration cannot take all memory."""
+
+PRECISIONS = ("float32", "float16", "bfloat16", "float64")
 
 Rule = tuple[str, Callable[[Any], bool]]
 """A description of the valid values, and a predicate for them."""
@@ -21,6 +24,12 @@ def one_of(*choices: str) -> Rule:
 
 def between(least: int, most: int) -> Rule:
     return f"an integer from {least} to {most}", lambda value: type(value) is int and least <= value <= most
+
+
+def optional(rule: Rule) -> Rule:
+    """Make a rule that also allows None."""
+    description, is_valid = rule
+    return f"{description}, or None", lambda value: value is None or is_valid(value)
 
 
 def several(count: int | None, each: Rule) -> Rule:
@@ -43,6 +52,34 @@ def check(values: object, rules: Mapping[str, Rule]) -> None:
     for name, (wanted, is_valid) in rules.items():
         if not is_valid(value := getattr(values, name)):
             raise ValueError(f"{name} must be {wanted}, got {shown(value)}")
+
+
+def checked_precision(value: Any, *, name: str = "dtype") -> str:
+    """Return the name of a precision, such as `"float16"`, given that name or a `torch.dtype`.
+
+    Raises:
+        ValueError: Weights cannot have this precision. The message refers to the value as `name`.
+    """
+    text = str(value).removeprefix("torch.")
+    if text not in PRECISIONS:
+        raise ValueError(f"{name} must be one of {', '.join(PRECISIONS)}, got {shown(value)}")
+    return text
+
+
+def normalise_layers(layers: Sequence[int] | None, depth: int) -> tuple[int, ...]:
+    """Turn block indices, which may count from the end, into indices from 0. None gives an empty tuple.
+
+    Raises:
+        ValueError: `layers` is not a sequence of integers, or a block does not exist.
+    """
+    if layers is None:
+        return ()
+    if isinstance(layers, Integral) or not all(isinstance(layer, Integral) for layer in layers):
+        raise ValueError(f"layers must be a sequence of block indices such as [2, 5, 8, -1], got {layers!r}")
+    wrong = [int(layer) for layer in layers if not -depth <= layer < depth]
+    if wrong:
+        raise ValueError(f"layers {wrong} do not exist: the encoder has blocks 0 to {depth - 1} (or -{depth} to -1)")
+    return tuple(int(layer) % depth for layer in layers)
 
 
 WIDTH = between(1, LARGEST)

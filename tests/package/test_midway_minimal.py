@@ -17,6 +17,7 @@ from locations import ROOT, TESTS
 from packaging.requirements import Requirement
 from safetensors.torch import load_file, save_file
 from tiny_networks import TINY, make_tiny_net
+from transformers import PreTrainedConfig
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.storage.convert import convert_checkpoint
@@ -114,9 +115,10 @@ def test_default_architecture_is_the_packages(minimal):
 def test_every_key_of_the_architecture_is_read_or_checked(minimal):
     keys = {field.name for field in dataclasses.fields(minimal.Config)} | set(minimal.PAPER_ARCHITECTURE)
     keys |= {"target_network", "position_dim"}  # the latter only with `projection_dim`
-    without_effect = {"encoder_source", "drop_path_rate", "initializer_range", "self", "kwargs"}
+    without_effect = {"encoder_source", "drop_path_rate", "initializer_range"}
     of_heads = {"flow_head", "segmentation_head", "head_normalisation"}
-    assert set(inspect.signature(MidwayConfig.__init__).parameters) - keys == without_effect | of_heads
+    common = inspect.signature(PreTrainedConfig).parameters.keys()
+    assert inspect.signature(MidwayConfig).parameters.keys() - common - keys == without_effect | of_heads
 
 
 def test_default_hyperparameters_are_the_packages(minimal):

@@ -215,15 +215,18 @@ class KeywordsOf:
 
         fields: dict[str, Any] = {}
         for target in reversed(self._targets):  # earlier targets take precedence
-            hints = get_type_hints(target.__init__)  # type: ignore[misc]  # of this class, no subclass
-            for name, parameter in inspect.signature(target).parameters.items():
-                if parameter.kind is not inspect.Parameter.VAR_KEYWORD and name not in self._excluded:
-                    fields[name] = (hints[name], parameter.default)
+            fields |= {name: field for name, field in self._keywords(target).items() if name not in self._excluded}
         config = {"use_attribute_docstrings": False}  # or pydantic searches all modules for this class's source
         return create_model(first.__name__, __base__=Settings, __cls_kwargs__=config, **fields)
 
+    def _keywords(self, target: type) -> dict[str, tuple[Any, Any]]:
+        """Return the type and the default of each argument of a class."""
+        hints = get_type_hints(target.__init__)  # type: ignore[misc]  # of this class, no subclass
+        parameters = inspect.signature(target).parameters.values()
+        return {each.name: (hints[each.name], each.default) for each in parameters if each.kind is not each.VAR_KEYWORD}
+
     def descriptions(self) -> dict[str, str]:
-        """Return the meaning of each keyword, from its field or else from `Args` in the docstring of its class."""
+        """Return the meaning of each keyword, from its field or else from the docstring of its class."""
         documented: dict[str, str] = {}
         for target in reversed(self._targets):
             documented |= re.findall(r"(?m)^    (\w+): (.+(?:\n {8}.+)*)", inspect.getdoc(target) or "")

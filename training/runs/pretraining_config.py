@@ -9,7 +9,7 @@ from pydantic import Field, SerializeAsAny, ValidationInfo, field_validator, mod
 
 from midway_hub.models.config import MidwayConfig
 from midway_hub.models.encoders.conv import ConvConfig
-from midway_hub.training.configuration.settings import KeywordsOf, Oddities, Settings
+from midway_hub.training.configuration.settings import Oddities, Settings
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data.loader import ReplaySettings
 from midway_hub.training.data.needs import Needs, Views
@@ -21,13 +21,13 @@ from midway_hub.training.methods import Method, MethodSettings, method_class
 from midway_hub.training.methods.base import all_methods, find_method
 from midway_hub.training.migrations import upgrade_recipe
 from midway_hub.training.recipes.configuration import Configuration, load_configuration, validate
-from midway_hub.training.tasks.base import MANAGED_MODEL_KEYS, ContinuedSettings
+from midway_hub.training.tasks.base import MANAGED_MODEL_KEYS, ContinuedSettings, ModelKeywords
 
 RELEASED_REPEATS = 5  # pairs per video that the released recipe always assumes when it scales the learning rate
 
 MethodArchitecture = Annotated[
     dict[str, Any],
-    KeywordsOf((MidwayConfig, ConvConfig), "model", without=MANAGED_MODEL_KEYS, check=lambda **keywords: None),
+    ModelKeywords((MidwayConfig, ConvConfig), "model", without=MANAGED_MODEL_KEYS, check=lambda **keywords: None),
 ]
 """Keyword arguments of `MidwayConfig` or `ConvConfig` that no other setting determines; the method checks them."""
 

@@ -2,8 +2,9 @@
 
 import copy
 import dataclasses
+import inspect
 import logging
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -46,8 +47,23 @@ MANAGED_MODEL_KEYS = {
 
 _KEYS_FROM_WEIGHTS = {"encoder": "it comes from start.weights: a latent_dynamics export names its encoder"}
 
+_INPUT_TYPES = {"levels": Sequence[int | float], "encoder": Mapping[str, Any] | str | None}
+"""The fields of `MidwayConfig` that accept more types than they store."""
+
+
+class ModelKeywords(KeywordsOf):
+    """The hyperparameters of a model's configuration, without the fields that all those of transformers have."""
+
+    def _keywords(self, target: type) -> dict[str, tuple[Any, Any]]:
+        return {
+            name: (_INPUT_TYPES.get(name, parameter.annotation), parameter.default)
+            for name, parameter in inspect.signature(target).parameters.items()
+            if parameter.kind is parameter.KEYWORD_ONLY
+        }
+
+
 Architecture = Annotated[
-    dict[str, Any], KeywordsOf(MidwayConfig, "model", without=MANAGED_MODEL_KEYS | _KEYS_FROM_WEIGHTS)
+    dict[str, Any], ModelKeywords(MidwayConfig, "model", without=MANAGED_MODEL_KEYS | _KEYS_FROM_WEIGHTS)
 ]
 """Keyword arguments of `MidwayConfig`, except those that other settings determine."""
 

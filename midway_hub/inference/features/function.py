@@ -31,13 +31,13 @@ from midway_hub.inference.features.video_folders import JoinedClips, is_video_fo
 from midway_hub.media.clip import Clip, Frame, Reading, size_of
 from midway_hub.media.image_clips import SingleImage
 from midway_hub.media.inputs import open_clip
-from midway_hub.models.config import normalise_layers
 from midway_hub.models.layers.recording import has_hooks
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.models.processing.geometry import place
 from midway_hub.models.processing.validation import need_finite
 from midway_hub.models.provenance import FeatureOrigin
+from midway_hub.models.rules import normalise_layers
 
 
 @streams(ArrayResult)

@@ -17,7 +17,8 @@ from transformers.utils import VIDEO_PROCESSOR_NAME
 from midway_hub._utils.validation import check_integer
 from midway_hub._utils.warnings import warn_user
 from midway_hub.hub.weight_files import CONFIG, read_object
-from midway_hub.models.config import DEFAULT_LABELS, MidwayConfig
+from midway_hub.models.auto.base_configs import DEFAULT_LABELS
+from midway_hub.models.config import MidwayConfig
 from midway_hub.models.encoders.frozen import AnyEncoder
 from midway_hub.models.layers.clip_pooling import embedding_dim, join_sections, pair_descriptors, pool_frames
 from midway_hub.models.layers.modes import exact_gradients

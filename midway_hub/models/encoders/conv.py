@@ -10,7 +10,7 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from midway_hub.hub.weight_files import save_replacing
-from midway_hub.models.config import ComparedConfig
+from midway_hub.models.auto.base_configs import ComparedConfig
 from midway_hub.models.encoders.libraries import check_timm_name
 from midway_hub.models.outputs import Features
 from midway_hub.models.processing import IMAGENET

@@ -31,7 +31,7 @@ from midway_hub.models.layers.flow import places, resize_flow, upsample_convex, 
 from midway_hub.models.layers.modes import stop_gradient
 from midway_hub.models.layers.windows import Size
 from midway_hub.models.outputs import Motion
-from midway_hub.models.rules import LARGEST, SWITCH, WIDTH, Rule, between, one_of, several
+from midway_hub.models.rules import LARGEST, SWITCH, WIDTH, Rule, between, one_of, optional, several
 
 FIRST_SCALE = 4.0  # initial inverse temperature of the correlations
 MASK_SCALE = 0.25  # of upsampling weights, which otherwise learn too fast (RAFT)
@@ -68,7 +68,7 @@ class CorrelationHeadConfig(RecurrentHeadConfig):
         "first": one_of("zero", "matching", "coarse"),
         "pyramid_dims": several(3, WIDTH),
         **dict.fromkeys(("match_dim", "hidden_dim", "context_dim", "refine_dim"), WIDTH),
-        "encoder_side": (f"{WIDTH[0]}, or None", lambda value: value is None or WIDTH[1](value)),
+        "encoder_side": optional(WIDTH),
         "motion_dim": between(3, LARGEST),
         "depth": between(0, 64),
         "levels": between(1, 8),

@@ -11,7 +11,6 @@ from torch import Tensor, nn
 
 from midway_hub import registry
 from midway_hub.media.labels import IGNORE
-from midway_hub.models.config import normalise_layers
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.base import Head, HeadConfig, head_class, head_config
 from midway_hub.models.heads.class_names import coco_order
@@ -28,7 +27,7 @@ from midway_hub.models.heads.class_sets import (
     listed_classes,
 )
 from midway_hub.models.layers.initialisation import SelfInitialising
-from midway_hub.models.rules import LARGEST, WIDTH, Rule, between, is_number, one_of, several
+from midway_hub.models.rules import LARGEST, WIDTH, Rule, between, is_number, normalise_layers, one_of, several
 
 MOST_SCALES = 64  # of UperNet's pyramid pooling
 SHOWN_CLASSES = 8  # class names in a summary

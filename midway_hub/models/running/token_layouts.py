@@ -6,10 +6,10 @@ from typing import Literal
 
 from torch import Tensor
 
-from midway_hub.models.config import normalise_layers
 from midway_hub.models.heads.base import patch_map
 from midway_hub.models.outputs import Features
 from midway_hub.models.provenance import FeatureOrigin
+from midway_hub.models.rules import normalise_layers
 from midway_hub.models.running.encoded_frame import EncodedFrame
 
 OutputFormat = Literal["grid", "tokens"]

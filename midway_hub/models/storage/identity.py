@@ -86,7 +86,7 @@ def state_digest(state: Mapping[str, Tensor], about: str = "") -> str:
 def network_digest(net: MidwayNetwork) -> str:
     """Return the sha256 of a network's weights in memory, and of the settings that their shapes do not show."""
     config, state = stored_form(net)
-    settings = [config.num_heads, config.midway_heads, config.backward_heads, config.predictor_heads]
+    settings: list[Any] = [config.num_heads, config.midway_heads, config.backward_heads, config.predictor_heads]
     if net.has_flow_head and net.flow_head.config_in_digest:
         settings.append(config.flow_head)
     if config.encoder:  # whose weights are not the network's own

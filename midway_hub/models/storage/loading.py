@@ -21,12 +21,14 @@ from midway_hub import registry
 from midway_hub._utils.files.atomic import IS_WINDOWS
 from midway_hub._utils.messages import some_of
 from midway_hub._utils.version import UPGRADE_ADVICE
+from midway_hub.hub.configs import LABEL_KEYWORDS
 from midway_hub.hub.credits import origins_of
 from midway_hub.hub.errors import NOT_DOWNLOADED
 from midway_hub.hub.sources import Resolved
 from midway_hub.hub.weight_files import CONFIG, Shape, read_object, shapes_of
+from midway_hub.models.auto.base_configs import DEFAULT_LABELS
 from midway_hub.models.auto.global_state import quiet_loading
-from midway_hub.models.config import DEFAULT_LABELS, LABEL_KEYWORDS, MidwayConfig, checked_precision
+from midway_hub.models.config import MidwayConfig
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.frozen import AnyEncoder, config_for_encoder
 from midway_hub.models.encoders.importing import empty_encoder, includes_encoder, is_importable, load_encoder
@@ -34,6 +36,7 @@ from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.heads.staleness import start_histories
 from midway_hub.models.layers.sampling import sample_weights
+from midway_hub.models.rules import checked_precision
 from midway_hub.models.running.devices import checked_device, choose_device
 from midway_hub.models.running.precision import best_precision, explain_precision
 from midway_hub.models.storage.adapters import load_adapter, split_adapter
@@ -50,7 +53,7 @@ from midway_hub.models.storage.own_classes import (
 from midway_hub.models.storage.parts import map_tensors, stored_processor
 from midway_hub.models.storage.resolving import resolve, resolve_part
 from midway_hub.models.storage.states import restore_flags, submodule_state
-from midway_hub.models.storage.weight_checks import StoredWeights, WeightsMismatchError, check_keys
+from midway_hub.models.storage.weight_checks import PENDING_WEIGHTS, StoredWeights, WeightsMismatchError, check_keys
 from midway_hub.registry import HeadSource
 
 logger = logging.getLogger("midway_hub")
@@ -248,11 +251,11 @@ def _load_files(
 
     for pattern, replacement in (kwargs.get("key_mapping") or {}).items():
         shapes = {re.sub(pattern, replacement, key, count=1): shape for key, shape in shapes.items()}
-    config.stored_weights = stored = StoredWeights(
+    stored = StoredWeights(
         shapes, files.source, strict, any_shapes=ignore_mismatched_sizes, encoder_follows=encoder is not None
     )
     stored.check_depths(config)
-    with quiet_loading():
+    with quiet_loading(), PENDING_WEIGHTS.set(stored):
         model, info = read_folder(
             str(files.directory),
             *model_args,
@@ -381,8 +384,8 @@ def _load_encoder_alone(
 
 def build_with_encoder(model_class: Any, config: MidwayConfig, encoder: AnyEncoder) -> Any:
     """Return `model_class(config, encoder)`, also for a subclass whose `__init__` takes only `config`."""
-    config.stored_weights = StoredWeights({}, "its encoder", strict=False, encoder_follows=True)
-    model = model_class(config)
+    with PENDING_WEIGHTS.set(StoredWeights({}, "its encoder", strict=False, encoder_follows=True)):
+        model = model_class(config)
     model._weights_loaded(encoder)
     return model
 

@@ -10,8 +10,10 @@ import torch
 from torch import nn
 
 from midway_hub._utils.messages import shown, some_of
+from midway_hub.hub.configs import LABEL_KEYWORDS
 from midway_hub.media.labels import IGNORE
-from midway_hub.models.config import DEFAULT_LABELS, LABEL_KEYWORDS, MOST_LABELS, MidwayConfig
+from midway_hub.models.auto.base_configs import DEFAULT_LABELS, MOST_LABELS
+from midway_hub.models.config import MidwayConfig
 from midway_hub.models.heads.base import build_head
 from midway_hub.models.heads.class_sets import ClassSelection, checked_selection, distinct_colour
 from midway_hub.models.heads.guided import small_head_config

@@ -33,7 +33,7 @@ from midway_hub.models.storage.adapters import write_tags
 from midway_hub.models.storage.cards import renew_card
 from midway_hub.models.storage.parts import stored_processor
 from midway_hub.models.storage.states import flags_to_store, stored_form, submodule_state
-from midway_hub.models.storage.weight_checks import NETWORK_PARTS, StoredWeights
+from midway_hub.models.storage.weight_checks import NETWORK_PARTS, PENDING_WEIGHTS, StoredWeights
 from midway_hub.models.storage.wrappers import check_loadable, tensor_shapes, unwrapped_keys
 
 
@@ -146,11 +146,10 @@ def _check_keys(model: Any, config: MidwayConfig, tensors: dict[str, Tensor]) ->
         check_loadable({key: tensor for key, tensor in tensors.items() if key in own}, tensor_shapes(own))
         return
 
-    config = copy.deepcopy(config)
-    config.stored_weights = StoredWeights({}, "this model", strict=False)  # so that no encoder is downloaded
+    no_weights = StoredWeights({}, "this model", strict=False)  # so that no encoder is downloaded
     own_class = next(each for each in type(model).__mro__ if each.__module__.startswith("midway_hub.models."))
-    with torch.device("meta"), SkipMetaInitialisation():
-        expected = tensor_shapes(own_class(config).state_dict())
+    with torch.device("meta"), SkipMetaInitialisation(), PENDING_WEIGHTS.set(no_weights):
+        expected = tensor_shapes(own_class(copy.deepcopy(config)).state_dict())
     if submodule_state(tensors, f"student.{WRAPPED}") and isinstance(model.student, ExternalEncoder):
         expected |= {f"student.{WRAPPED}{key}": shape for key, shape in model.student.original_shapes.items()}
 

@@ -9,10 +9,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from midway_hub.models.config import MidwayConfig, checked_precision
+from midway_hub.models.config import MidwayConfig
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.importing import is_importable, load_published, published_weights, with_builtin_encoder
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.rules import checked_precision
 from midway_hub.models.running.devices import checked_device
 from midway_hub.models.storage.loading import check_config_keywords, device_of_map
 from midway_hub.models.storage.own_classes import requested_classes, set_classes

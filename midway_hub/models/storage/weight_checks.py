@@ -1,6 +1,7 @@
 """Refusing weights that do not fit an architecture, before the network takes memory."""
 
 from collections.abc import Iterable, Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
@@ -64,6 +65,13 @@ class StoredWeights:
         """Leave out the keys that transformers does not load: those of a published encoder, and an encoder's `head`."""
         separate = "student." if self.encoder_follows else ("student.head.", "teacher.head.")
         return {key for key in keys if not key.startswith(separate)}
+
+
+PENDING_WEIGHTS: ContextVar[StoredWeights | None] = ContextVar("pending_weights", default=None)
+"""The weights that the model being built will get, until its `post_init` has checked them.
+
+They are no argument of the constructor, because that of a subclass may take only the configuration.
+"""
 
 
 def check_keys(
