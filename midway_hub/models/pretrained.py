@@ -4,7 +4,9 @@ Its methods for loading, saving and uploading call the functions of `storage/`.
 """
 
 import os
+import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Self, cast
@@ -29,9 +31,11 @@ from midway_hub.models.layers.sampling import differs_from_sample
 from midway_hub.models.processing import MidwayImageProcessor, Normalisation
 from midway_hub.models.processing.validation import check_frames, check_weights
 from midway_hub.models.storage.adapters import TAGS, adapter_tags
+from midway_hub.models.storage.arguments import parse_arguments
 from midway_hub.models.storage.attaching import attach_heads, require_heads, write_head
+from midway_hub.models.storage.from_encoder import load_encoder_alone
 from midway_hub.models.storage.load_report import LoadedState, LoadReport
-from midway_hub.models.storage.loading import load_model, requested_precision
+from midway_hub.models.storage.loading import load_model
 from midway_hub.models.storage.own_classes import select_classes, set_classes
 from midway_hub.models.storage.parts import stored_processor
 from midway_hub.models.storage.resolving import resolve_part
@@ -39,7 +43,7 @@ from midway_hub.models.storage.saving import save_model
 from midway_hub.models.storage.upload import push_model, push_saved
 from midway_hub.models.storage.weight_checks import PENDING_WEIGHTS
 from midway_hub.models.storage.wrappers import unwrapped
-from midway_hub.registry import HeadSource
+from midway_hub.registry import HeadSource, is_encoder
 
 UPLOAD_OPTIONS = ("private", "revision", "commit_message", "commit_description", "create_pr", "tags", "base")
 
@@ -135,22 +139,28 @@ class MidwayPreTrainedModel(PreTrainedModel):
             conversion in the cache, the safetensors in the project's organisation, and the authors' `.pth` file. For
             them, `revision` is a commit of either repository, or a branch or tag of the authors'.
         """
+        started = time.perf_counter()
         wants_info = kwargs.pop("output_loading_info", False)
-        model, info = load_model(
-            cls,
-            super().from_pretrained,
+        options = parse_arguments(
             pretrained_model_name_or_path,
-            *model_args,
+            model_args,
+            cls.labels_of,
             heads=heads,
             classes=classes,
             revision=revision,
             cache_dir=cache_dir,
             local_files_only=local_files_only,
-            dtype=requested_precision(dtype, torch_dtype),
+            dtype=dtype,
+            torch_dtype=torch_dtype,
             device=device,
             strict=strict,
             **kwargs,
         )
+        if is_encoder(options.name):
+            model, info = load_encoder_alone(cls, options)
+        else:
+            model, info = load_model(cls, super().from_pretrained, options)
+        model.load_report = replace(model.load_report, seconds=time.perf_counter() - started)
         return cast("Self", (model, info) if wants_info else model)
 
     def save_pretrained(
@@ -300,6 +310,32 @@ class MidwayPreTrainedModel(PreTrainedModel):
         write_head(self, task, local_path(save_directory))
 
     # Steps of loading that subclasses fill in
+
+    @classmethod
+    def _adapt_labels(
+        cls, config: MidwayConfig, stored: Mapping[str, Any], names: tuple[str, ...] | None
+    ) -> tuple[str, ...]:
+        """Set the labels of the configuration that this class is about to be built from.
+
+        Args:
+            config: It is changed in place.
+            stored: The contents of the checkpoint's `config.json`.
+            names: The classes that the caller has asked for, which `_set_classes` gets later.
+
+        Returns:
+            The prefixes of the stored keys that this class does not load: here, those of a video classifier.
+        """
+        if "video" not in (stored.get("labels_of"), config.labels_of):
+            return ()
+        config.__dict__.pop("labels_of", None)
+        config.set_labels(config.head_labels)
+        config.problem_type = None
+        return ("classifier.",)
+
+    @classmethod
+    def _stored_classes(cls, config: MidwayConfig, stored: Mapping[str, Any]) -> tuple[str, ...] | None:
+        """Return the classes of the stored layer whose outputs `id2label` names; None if the checkpoint lacks it."""
+        return config.head_labels if stored.get("segmentation_head") else None
 
     def _weights_loaded(self, encoder: AnyEncoder | None) -> None:
         """Finish a network whose stored weights transformers has loaded."""

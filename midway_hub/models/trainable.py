@@ -9,7 +9,7 @@ from torch import nn
 from midway_hub._utils.warnings import warn_user
 from midway_hub.models.encoders.frozen import AnyEncoder
 from midway_hub.models.heads.staleness import stale_heads, start_histories
-from midway_hub.models.storage.loading import build_with_encoder
+from midway_hub.models.storage.from_encoder import build_with_encoder
 
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork

@@ -2,7 +2,7 @@
 
 import copy
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -25,7 +25,7 @@ from midway_hub.models.layers.modes import exact_gradients
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing.clip_sampling import NUM_FRAMES
 from midway_hub.models.running.encoded_frame import EncodedFrame
-from midway_hub.models.storage.own_classes import carry_weights, check_renaming, kept_rows
+from midway_hub.models.storage.own_classes import carry_weights, check_renaming, kept_rows, placeholders, stored_labels
 from midway_hub.registry import DEFAULT_SIDE
 
 if TYPE_CHECKING:
@@ -268,6 +268,25 @@ class MidwayForVideoClassification(MidwayNetwork):
                 f"them to {self._frame_size}x{self._frame_size}. Train it on the output of model.video_processor."
             )
         self.video_processor.save_pretrained(folder)
+
+    @classmethod
+    def _adapt_labels(
+        cls, config: MidwayConfig, stored: Mapping[str, Any], names: tuple[str, ...] | None
+    ) -> tuple[str, ...]:
+        """Keep the names of a stored classifier if any of its classes stays. `_set_classes` then moves its rows."""
+        trained = cls._stored_classes(config, stored) or ()
+        names = names or trained or DEFAULT_LABELS
+        config.set_labels(trained if names == placeholders(len(trained)) or kept_rows(trained, names) else names)
+        config.labels_of = cls.labels_of
+
+        # A new layer infers its type from its labels. Those of a regression would pass for multi-label ones.
+        if config.num_labels != len(trained) and config.problem_type == stored.get("problem_type") != "regression":
+            config.problem_type = None
+        return ()
+
+    @classmethod
+    def _stored_classes(cls, config: MidwayConfig, stored: Mapping[str, Any]) -> tuple[str, ...] | None:
+        return stored_labels(stored) if stored.get("labels_of") == cls.labels_of else None
 
     def _apply_labels(self) -> None:
         names = self.config.label_names

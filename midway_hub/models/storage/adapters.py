@@ -6,6 +6,7 @@ A video processor also stores the `problem_type`, so that it outlasts the card.
 """
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -81,13 +82,10 @@ def split_adapter(name_or_path: str | Path, adapter_kwargs: Mapping[str, Any]) -
     return name_or_path, adapter_kwargs.get("_adapter_model_path")
 
 
-def load_adapter(
-    model: Any, adapter: str, name: str | None, access: Mapping[str, Any], *, has_names: bool
-) -> dict[str, Path]:
+def load_adapter(model: Any, adapter: str, name: str | None, access: Mapping[str, Any], *, has_names: bool) -> None:
     """Load an adapter and its processors into a model; `has_names` says whether the caller has named the classes.
 
-    Returns:
-        The file of the processor that a pipeline would need, if the adapter has one, by the pipeline's argument.
+    The file of the processor that a pipeline would need is recorded in `loaded_state.adapter_files`.
 
     Raises:
         ValueError: It does not fit, or its names or its processor are unknown.
@@ -140,7 +138,7 @@ def load_adapter(
         raise _missing_processor(adapter, "video_processor")
     if is_video and has_layer:
         _restore_problem_type(model.config, adapter, words, read_object(file) if file else {})
-    return files
+    model.loaded_state = replace(model.loaded_state, adapter_files=files)
 
 
 def _restore_problem_type(config: Any, adapter: str, words: list[str], processor: Mapping[str, Any]) -> None:

@@ -1,5 +1,6 @@
 """Refusing weights that do not fit an architecture, before the network takes memory."""
 
+import logging
 from collections.abc import Iterable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -7,9 +8,12 @@ from typing import Any
 
 from transformers import PreTrainedModel
 
+from midway_hub._utils.messages import some_of
 from midway_hub._utils.version import UPGRADE_ADVICE
 from midway_hub.hub.weight_files import Shape, count_blocks
 from midway_hub.models.config import MidwayConfig
+
+logger = logging.getLogger("midway_hub")
 
 SHOWN_KEYS = 12
 NETWORK_PARTS = ("student", "teacher", "dynamics", "pair_decoder", "flow_head", "segmentation_head")
@@ -55,13 +59,30 @@ class StoredWeights:
         expected = {key: tuple(value.shape) for key, value in model.state_dict().items()}
         shared = () if self.any_shapes else self.shapes.keys() & expected.keys()
         other = [(key, self.shapes[key], expected[key]) for key in shared if self.shapes[key] != expected[key]]
-        absent = self.without_separate_keys(expected.keys() - self.shapes.keys())
+        absent = self._without_separate_keys(expected.keys() - self.shapes.keys())
         missing = [key for key in absent if key.partition(".")[0] in NETWORK_PARTS]
         if missing or other:
-            unexpected = self.without_separate_keys(self.shapes.keys() - expected.keys())
+            unexpected = self._without_separate_keys(self.shapes.keys() - expected.keys())
             check_keys(missing, unexpected, other, source=self.source, strict=self.strict)
 
-    def without_separate_keys(self, keys: Iterable[str]) -> set[str]:
+    def checked_info(self, info: Mapping[str, Any], ignored: tuple[str, ...]) -> dict[str, Any]:
+        """Return transformers' loading information without keys that have an `ignored` prefix, and log new weights.
+
+        Raises:
+            WeightsMismatchError: The file has unexpected keys.
+        """
+        if mismatched := sorted(key for key, *_ in info["mismatched_keys"]):
+            logger.warning("newly initialised, because their stored shapes differ: %s", some_of(mismatched))
+        missing, unexpected = (
+            {key for key in self._without_separate_keys(info[kind]) if not key.startswith(ignored)}
+            for kind in ("missing_keys", "unexpected_keys")
+        )
+        check_keys((), unexpected, (), source=self.source, strict=self.strict)
+        if missing:
+            logger.warning("newly initialised, because the checkpoint lacks them: %s", some_of(sorted(missing)))
+        return {**info, "missing_keys": missing, "unexpected_keys": unexpected}
+
+    def _without_separate_keys(self, keys: Iterable[str]) -> set[str]:
         """Leave out the keys that transformers does not load: those of a published encoder, and an encoder's `head`."""
         separate = "student." if self.encoder_follows else ("student.head.", "teacher.head.")
         return {key for key in keys if not key.startswith(separate)}

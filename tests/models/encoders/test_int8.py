@@ -104,7 +104,7 @@ def test_unsupported_uses(toy, call):
 
 
 def test_gpu_is_refused(monkeypatch):
-    monkeypatch.setattr("midway_hub.models.storage.loading.checked_device", torch.device)
+    monkeypatch.setattr("midway_hub.models.storage.arguments.checked_device", torch.device)
     with pytest.raises(ValueError, match=r"int8.*cuda"):
         MidwayNetwork.from_pretrained("midway_pico", dtype="int8", device="cuda")
 
