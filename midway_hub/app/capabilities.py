@@ -7,8 +7,8 @@ from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.heads.class_sets import ALL
 from midway_hub.models.heads.segmentation import SegmentationHeadConfig
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.storage.default_heads import with_default_head
-from midway_hub.models.storage.head_hint import default_head_name
+from midway_hub.models.storage.heads.default_heads import with_default_head
+from midway_hub.models.storage.heads.head_hint import default_head_name
 from midway_hub.registry import DEFAULT_CHECKPOINT, offline_flow_models
 
 _default_configs: WeakKeyDictionary[MidwayNetwork, SegmentationHeadConfig | None] = WeakKeyDictionary()

@@ -18,7 +18,7 @@ from midway_hub.media.drawing import INK, PAPER, font_for, stacked, strip
 from midway_hub.media.flow import flow_picture
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.storage.default_heads import with_default_head
+from midway_hub.models.storage.heads.default_heads import with_default_head
 from midway_hub.tracking.points.tracks import TrackedFrame
 
 VIDEO_NAME = "overview.mp4"

@@ -7,6 +7,6 @@ pickles, optimizer_states   converting what programs have stored, by `migrations
 """
 
 from midway_hub.models.storage.resolving import resolve
-from midway_hub.models.storage.upload import push_folder
+from midway_hub.models.storage.sharing.upload import push_folder
 
 __all__ = ["push_folder", "resolve"]

@@ -14,7 +14,7 @@ from midway_hub.models.auto.backbone import MidwayBackbone
 from midway_hub.models.config import MidwayConfig
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing import MidwayImageProcessor
-from midway_hub.models.storage.convert import check_source, staged_folder
+from midway_hub.models.storage.conversion.convert import check_source, staged_folder
 
 
 def convert_pickle(file: Path, out: Path | None = None, *, overwrite: bool = False) -> dict[str, Any]:

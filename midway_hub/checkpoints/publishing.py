@@ -17,9 +17,9 @@ from midway_hub.hub.credits import origins_of, write_credits
 from midway_hub.hub.errors import NOT_DOWNLOADED
 from midway_hub.hub.weight_files import CARD, CREDITS, HEADS
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.storage.cards import card_of, licence_of
 from midway_hub.models.storage.resolving import resolve, resolve_heads
-from midway_hub.models.storage.upload import checkpoint_files, commit_operations, hub_client, name_repository
+from midway_hub.models.storage.sharing.cards import card_of, licence_of
+from midway_hub.models.storage.sharing.upload import checkpoint_files, commit_operations, hub_client, name_repository
 from midway_hub.registry import COMPLETED, PREDECESSORS, TOYS, RegisteredName, get_entry, own_models
 
 logger = logging.getLogger("midway_hub")

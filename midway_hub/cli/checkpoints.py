@@ -29,7 +29,7 @@ from midway_hub.registry.names import COMPLETED, NON_COMMERCIAL
 
 if TYPE_CHECKING:
     from midway_hub.models.config import MidwayConfig
-    from midway_hub.models.storage.cards import Description, Weights
+    from midway_hub.models.storage.sharing.cards import Description, Weights
 
 EXCERPT = 12  # lines of a model card that are shown
 DEFAULT_NOTES = {DEFAULT_CHECKPOINT: "The default of all tasks but flow.", FLOW_MODEL: "The default of flow."}
@@ -103,7 +103,7 @@ def info(
       midway-hub info path/to/checkpoint
     """
     from midway_hub.hub.sources import locate
-    from midway_hub.models.storage.cards import card_of, describe
+    from midway_hub.models.storage.sharing.cards import card_of, describe
 
     location = locate(name, revision, cache_dir=cache_dir, local_files_only=offline)
     if isinstance(location, RegistryEntry):
@@ -124,7 +124,7 @@ def info(
 
 
 def _described(found: Description) -> dict[str, Any]:
-    from midway_hub.models.storage.cards import head_facts
+    from midway_hub.models.storage.sharing.cards import head_facts
 
     config = found.config
     if isinstance(config, dict):
@@ -227,8 +227,8 @@ def convert(
     """
     from midway_hub.checkpoints.pickles import convert_pickle
     from midway_hub.migrations.pickles import is_own_pickle
-    from midway_hub.models.storage.cards import write_model_card
-    from midway_hub.models.storage.convert import convert_checkpoint
+    from midway_hub.models.storage.conversion.convert import convert_checkpoint
+    from midway_hub.models.storage.sharing.cards import write_model_card
 
     if folder is not None and out is not None:
         raise ValueError(f"got two output folders, {folder} and -o {out}; give only one")
@@ -326,8 +326,8 @@ def export(
         raise ValueError(f"--classes applies only to --part segmentation, got --part {part}")
     from midway_hub.export.writing import export_part
     from midway_hub.inference.core.file_guards import keeping_user_files
-    from midway_hub.models.storage.default_heads import attach_default_head
-    from midway_hub.models.storage.own_classes import select_classes
+    from midway_hub.models.storage.heads.default_heads import attach_default_head
+    from midway_hub.models.storage.heads.own_classes import select_classes
 
     net = opt.load_network(model, dtype="float32", device="cpu", offline=offline)
     if part in HEAD_TASKS:

@@ -141,7 +141,7 @@ def flow(
     from midway_hub.media.own_outputs import FLOW_RECORD
     from midway_hub.media.sources import PAIRS, find_clips
     from midway_hub.models.layers.regions import compiles_forward
-    from midway_hub.models.storage.default_heads import name_with_default_heads
+    from midway_hub.models.storage.heads.default_heads import name_with_default_heads
 
     # Decide what is read and written.
     if out is None:

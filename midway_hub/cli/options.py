@@ -409,7 +409,7 @@ def load_estimator(name: str, *, device: str | None, offline: bool, **precision:
 
 def with_flow_head(estimator: Any) -> Any:
     """Return a checkpoint with its default flow head if it needs one, and any other estimator as it is."""
-    from midway_hub.models.storage.default_heads import with_default_head
+    from midway_hub.models.storage.heads.default_heads import with_default_head
 
     return with_default_head(estimator, "flow", warn=console.warning)
 

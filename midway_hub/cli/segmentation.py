@@ -429,7 +429,7 @@ def segment_motion(
     from midway_hub.media.clip import VideoClip
     from midway_hub.media.outputs import check_not_inputs
     from midway_hub.models.running.auxiliary import auxiliary_of
-    from midway_hub.models.storage.default_heads import name_with_default_heads
+    from midway_hub.models.storage.heads.default_heads import name_with_default_heads
 
     options = MovingOptions(opt.size_value(size), keyframes, method, batch=batch)
     outputs = masks.outputs()

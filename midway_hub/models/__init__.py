@@ -12,6 +12,6 @@ encoders/, dynamics/    the two parts of the paper's model
 heads/, layers/         the heads for flow and segmentation; building blocks
 processing/             frames become model input, and outputs regain the original size
 running/                encoded frames, and dynamics and heads on frames of any size
-storage/                loading, saving and uploading; heads as files; default heads
+storage/                loading and saving; heads as files, conversion and sharing
 auto/                   transformers' Auto classes and pipelines
 """

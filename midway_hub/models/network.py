@@ -37,9 +37,9 @@ from midway_hub.models.running.latents import Latents, Recipient, latents_of_pai
 from midway_hub.models.running.rollouts import Start, roll_out
 from midway_hub.models.running.segmentation import segment_frame, segment_rollout
 from midway_hub.models.running.token_layouts import OutputFormat, as_features, intermediates
-from midway_hub.models.storage.default_heads import with_default_head
-from midway_hub.models.storage.head_hint import missing_head_error
-from midway_hub.models.storage.own_classes import rename_classes
+from midway_hub.models.storage.heads.default_heads import with_default_head
+from midway_hub.models.storage.heads.head_hint import missing_head_error
+from midway_hub.models.storage.heads.own_classes import rename_classes
 from midway_hub.models.storage.states import complete_encoders, omitted_encoder
 from midway_hub.models.storage.weight_checks import PENDING_WEIGHTS
 

@@ -32,15 +32,15 @@ from midway_hub.models.processing import MidwayImageProcessor, Normalisation
 from midway_hub.models.processing.validation import check_frames, check_weights
 from midway_hub.models.storage.adapters import TAGS, adapter_tags
 from midway_hub.models.storage.arguments import parse_arguments
-from midway_hub.models.storage.attaching import attach_heads, require_heads, write_head
 from midway_hub.models.storage.from_encoder import load_encoder_alone
+from midway_hub.models.storage.heads.attaching import attach_heads, require_heads, write_head
+from midway_hub.models.storage.heads.own_classes import select_classes, set_classes
+from midway_hub.models.storage.heads.parts import stored_processor
 from midway_hub.models.storage.load_report import LoadedState, LoadReport
 from midway_hub.models.storage.loading import load_model
-from midway_hub.models.storage.own_classes import select_classes, set_classes
-from midway_hub.models.storage.parts import stored_processor
 from midway_hub.models.storage.resolving import resolve_part
 from midway_hub.models.storage.saving import save_model
-from midway_hub.models.storage.upload import push_model, push_saved
+from midway_hub.models.storage.sharing.upload import push_model, push_saved
 from midway_hub.models.storage.weight_checks import PENDING_WEIGHTS
 from midway_hub.models.storage.wrappers import unwrapped
 from midway_hub.registry import HeadSource, is_encoder

@@ -13,7 +13,7 @@ import torch
 from midway_hub._utils.files.addresses import local_path
 from midway_hub.models.heads.guided import GuidedHead, small_head_config
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.storage.parts import check_head_folder
+from midway_hub.models.storage.heads.parts import check_head_folder
 from midway_hub.segmentation.crops import LabelledFeatures, crop_loss, encode_labelled, label_weights, reduce_labels
 from midway_hub.segmentation.examples import Examples, read_examples
 

@@ -12,7 +12,7 @@ from tiny_networks import make_tiny_net
 
 from midway_hub.cli.checkpoints import excerpt
 from midway_hub.models.processing import MidwayImageProcessor
-from midway_hub.models.storage.cards import describe, write_model_card
+from midway_hub.models.storage.sharing.cards import describe, write_model_card
 from midway_hub.registry import TOY_MODEL, list_models
 
 SMALL = {"embed_dim": 12, "num_heads": 2, "depth": 2, "levels": (0,)}

@@ -14,7 +14,7 @@ from video_clips import write_clip
 
 from midway_hub import __version__, list_models
 from midway_hub.media.samples import sample_clip
-from midway_hub.models.storage.cards import card_of
+from midway_hub.models.storage.sharing.cards import card_of
 
 SAMPLE = str(sample_clip())
 

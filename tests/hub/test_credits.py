@@ -9,7 +9,7 @@ from huggingface_hub import ModelCard
 
 from midway_hub import MidwayBackbone, MidwayNetwork
 from midway_hub.hub.credits import Origin, find_origins, read_credits, write_credits
-from midway_hub.models.storage.cards import MARKER, generated_card, write_model_card
+from midway_hub.models.storage.sharing.cards import MARKER, generated_card, write_model_card
 from midway_hub.registry import config_of, get_entry
 
 AUTHORS = find_origins("midway_vits_bdd100k")[0]

@@ -20,7 +20,7 @@ from midway_hub.hub import CorruptWeightsError
 from midway_hub.hub.credits import Origin, find_origins
 from midway_hub.hub.weight_files import HEADS
 from midway_hub.models.config import MidwayConfig
-from midway_hub.models.storage.authors import expected_shapes
+from midway_hub.models.storage.conversion.authors import expected_shapes
 
 RELEASE = {"repo_id": "authors/release", "filename": "small.pth"}
 COMMIT = "0" * 40

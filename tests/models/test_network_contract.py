@@ -15,7 +15,7 @@ from transformers import AutoBackbone, AutoConfig, AutoImageProcessor, AutoModel
 import midway_hub as mh
 from midway_hub import MidwayBackbone, MidwayNetwork
 from midway_hub.analysis.pca import cls_attention
-from midway_hub.models.storage.convert import convert_checkpoint
+from midway_hub.models.storage.conversion.convert import convert_checkpoint
 
 pytestmark = [pytest.mark.whole, pytest.mark.filterwarnings("ignore:Training the encoder")]
 

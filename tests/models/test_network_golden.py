@@ -8,7 +8,7 @@ from hub_client import RemoteError
 from locations import TESTS
 
 from midway_hub import MidwayNetwork
-from midway_hub.models.storage.convert import convert_checkpoint
+from midway_hub.models.storage.conversion.convert import convert_checkpoint
 from midway_hub.registry import get_entry
 
 TOKENS = [0, 1, 15, 97, 100, 196]

@@ -18,7 +18,7 @@ import midway_hub as mh
 from midway_hub import MidwayNetwork
 from midway_hub.models.encoders.published import PublishedWeights
 from midway_hub.models.running.pixel_flow import PixelFlow
-from midway_hub.models.storage.cards import generated_card
+from midway_hub.models.storage.sharing.cards import generated_card
 from midway_hub.models.storage.states import stored_form
 from midway_hub.models.storage.weight_checks import WeightsMismatchError
 from midway_hub.tracking.points.flow_tracker import flow_network

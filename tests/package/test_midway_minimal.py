@@ -20,7 +20,7 @@ from tiny_networks import TINY, make_tiny_net
 from transformers import PreTrainedConfig
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.models.storage.convert import convert_checkpoint
+from midway_hub.models.storage.conversion.convert import convert_checkpoint
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.methods import Midway
 from midway_hub.training.methods.midway import MidwaySettings

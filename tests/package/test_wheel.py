@@ -73,7 +73,7 @@ def test_the_wheel_is_small_enough_to_pass_around(wheel):
 def test_weights_cards_recipes_and_clip_load_from_the_wheel(installed, tmp_path):
     code = """
 import midway_hub, sys
-from midway_hub.models.storage.cards import card_of
+from midway_hub.models.storage.sharing.cards import card_of
 from midway_hub.training.recipes import list_recipes
 from midway_hub.media.samples import sample_clip
 print(midway_hub.MidwayNetwork.from_pretrained("midway_pico_untrained").load_report.source)

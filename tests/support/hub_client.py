@@ -225,7 +225,7 @@ def prefetch(name: str, cache_dir: str) -> dict[str, Any]:
 def describe(name: str, **kwargs: Any) -> dict[str, Any]:
     """Say what a checkpoint is."""
     from midway_hub.hub.sources import locate
-    from midway_hub.models.storage.cards import describe
+    from midway_hub.models.storage.sharing.cards import describe
 
     found = describe(locate(name, **kwargs))
     return {**dataclasses.asdict(found), "config": found.config.to_dict()}
@@ -233,7 +233,8 @@ def describe(name: str, **kwargs: Any) -> dict[str, Any]:
 
 def _answer(request: dict[str, Any], lines: list[str], hashed: list[str]) -> dict[str, Any]:
     from midway_hub.hub import credits
-    from midway_hub.models.storage import resolving, upload
+    from midway_hub.models.storage import resolving
+    from midway_hub.models.storage.sharing import upload
 
     lines.clear()
     hashed.clear()

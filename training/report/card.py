@@ -13,8 +13,8 @@ from midway_hub._utils.files.changes import differences, flatten
 from midway_hub._utils.files.json import load_json
 from midway_hub._utils.files.shared_paths import without_folders
 from midway_hub.hub.credits import merged, read_credits
-from midway_hub.models.storage.cards import CARD, card_header, credit_lines, encoder_note
-from midway_hub.models.storage.markdown import markdown_block, markdown_code, markdown_table, markdown_text
+from midway_hub.models.storage.sharing.cards import CARD, card_header, credit_lines, encoder_note
+from midway_hub.models.storage.sharing.markdown import markdown_block, markdown_code, markdown_table, markdown_text
 from midway_hub.training.recipes import command_of
 from midway_hub.training.recipes.configuration import Configuration
 from midway_hub.training.report.record import RunRecord

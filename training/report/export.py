@@ -20,7 +20,7 @@ from midway_hub.checkpoints.verify import GOLDEN, save_golden
 from midway_hub.checkpoints.verify import verify as verify_network
 from midway_hub.hub.credits import merged, read_credits, write_credits
 from midway_hub.hub.weight_files import HEADS
-from midway_hub.models.storage.parts import IncompatibleHeadError
+from midway_hub.models.storage.heads.parts import IncompatibleHeadError
 from midway_hub.training.engine.checkpoint import BEST, CheckpointError, checkpoint_steps, verify
 from midway_hub.training.engine.protocol import Trainable
 from midway_hub.training.report.card import ChainFacts, LoadRecipe, reproduction_command, write_card

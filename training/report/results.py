@@ -10,8 +10,8 @@ from urllib.parse import quote
 from midway_hub._utils.files.atomic import write_text
 from midway_hub._utils.files.backups import Backup
 from midway_hub._utils.files.json import read_json, write_json
-from midway_hub.models.storage.cards import CARD, is_handwritten
-from midway_hub.models.storage.markdown import markdown_table, markdown_text
+from midway_hub.models.storage.sharing.cards import CARD, is_handwritten
+from midway_hub.models.storage.sharing.markdown import markdown_table, markdown_text
 from midway_hub.training.report.page import REPORT_FILE
 from midway_hub.training.report.plots import make_plots
 from midway_hub.training.report.record import PROBE_MIOU, RunRecord

@@ -15,10 +15,10 @@ from midway_hub._utils.files.shared_paths import without_folders
 from midway_hub.hub.cache import read_note
 from midway_hub.hub.completed import TRIAL
 from midway_hub.hub.weight_files import CONVERSION, is_pickle
-from midway_hub.models.storage.cards import licence_of
-from midway_hub.models.storage.convert import convert_checkpoint
+from midway_hub.models.storage.conversion.convert import convert_checkpoint
 from midway_hub.models.storage.identity import config_identity
 from midway_hub.models.storage.resolving import resolve
+from midway_hub.models.storage.sharing.cards import licence_of
 from midway_hub.registry import COMPLETED, get_entry, is_name, of_file
 from midway_hub.training import migrations
 from midway_hub.training.engine.settings import ConfigurationChangedError

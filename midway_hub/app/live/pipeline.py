@@ -16,7 +16,7 @@ from midway_hub.inference.points.tracker import PointTracker
 from midway_hub.inference.points.writer import tracked_frame
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.running.flow_baselines import FlowPeer
-from midway_hub.models.storage.default_heads import with_default_head
+from midway_hub.models.storage.heads.default_heads import with_default_head
 from midway_hub.registry import FLOW_MODEL
 from midway_hub.tracking.points.flow_tracker import uses_pixel_flow
 from midway_hub.tracking.points.options import Method, TrackOptions

@@ -34,7 +34,7 @@ from midway_hub.media.clip import Reading
 from midway_hub.models.auto.video_classification import MidwayForVideoClassification
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing.clip_sampling import NUM_FRAMES
-from midway_hub.models.storage.parts import Trunk, mismatches
+from midway_hub.models.storage.heads.parts import Trunk, mismatches
 
 SHOWN_CONFUSIONS = 3
 MIN_VALIDATED = 3  # examples of a class; with two, the accuracy says only whether they resemble each other

@@ -24,7 +24,7 @@ from midway_hub.models.running.devices import choose_device
 from midway_hub.models.running.flow_baselines import FlowPeer, is_peer, make_peer
 from midway_hub.models.running.pixel_flow import PixelFlow, pixel_flow
 from midway_hub.models.running.precision import best_precision, checked_precision
-from midway_hub.models.storage.default_heads import name_with_default_heads, with_default_head
+from midway_hub.models.storage.heads.default_heads import name_with_default_heads, with_default_head
 from midway_hub.registry import (
     DEFAULT_CHECKPOINT,
     FLOW_MODEL,

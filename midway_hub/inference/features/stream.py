@@ -22,7 +22,7 @@ from midway_hub.models.outputs import Features, Motion
 from midway_hub.models.processing import Geometry, MidwayImageProcessor
 from midway_hub.models.running.encoded_frame import EncodedFrame, Frames, as_frame
 from midway_hub.models.running.flow_stream import FlowStream
-from midway_hub.models.storage.default_heads import with_default_head
+from midway_hub.models.storage.heads.default_heads import with_default_head
 
 
 @dataclass(frozen=True)

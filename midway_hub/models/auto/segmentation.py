@@ -12,8 +12,8 @@ from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.running.encoded_frame import as_frame
-from midway_hub.models.storage.default_heads import attach_default_head
-from midway_hub.models.storage.own_classes import rename_classes, requested_classes, set_classes
+from midway_hub.models.storage.heads.default_heads import attach_default_head
+from midway_hub.models.storage.heads.own_classes import rename_classes, requested_classes, set_classes
 
 CHECKED_BATCHES = 4  # at the start of training, whose labels have to name more than one class
 

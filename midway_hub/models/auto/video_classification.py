@@ -25,7 +25,13 @@ from midway_hub.models.layers.modes import exact_gradients
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing.clip_sampling import NUM_FRAMES
 from midway_hub.models.running.encoded_frame import EncodedFrame
-from midway_hub.models.storage.own_classes import carry_weights, check_renaming, kept_rows, placeholders, stored_labels
+from midway_hub.models.storage.heads.own_classes import (
+    carry_weights,
+    check_renaming,
+    kept_rows,
+    placeholders,
+    stored_labels,
+)
 from midway_hub.registry import DEFAULT_SIDE
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from midway_hub._utils.messages import some_of
 from midway_hub.hub.repository import Repository
 from midway_hub.hub.weight_files import CARD, PREPROCESSOR, VIDEO_PREPROCESSOR, read_object
 from midway_hub.migrations.adapters import adapter_key_mapping
-from midway_hub.models.storage.parts import stored_processor
+from midway_hub.models.storage.heads.parts import stored_processor
 from midway_hub.models.storage.weight_checks import WeightsMismatchError
 from midway_hub.models.storage.wrappers import WRAPPED_NAMES
 

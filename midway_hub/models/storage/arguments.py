@@ -15,7 +15,7 @@ from midway_hub.models.rules import checked_precision
 from midway_hub.models.running.devices import checked_device, choose_device
 from midway_hub.models.running.precision import best_precision, explain_precision
 from midway_hub.models.storage.adapters import split_adapter
-from midway_hub.models.storage.own_classes import requested_classes
+from midway_hub.models.storage.heads.own_classes import requested_classes
 from midway_hub.registry import HeadSource
 
 ACCESS_KEYWORDS = ("cache_dir", "local_files_only", "token", "force_download")  # those of `Repository`

@@ -28,12 +28,12 @@ from midway_hub.models.heads.staleness import start_histories
 from midway_hub.models.layers.sampling import sample_weights
 from midway_hub.models.storage.adapters import load_adapter
 from midway_hub.models.storage.arguments import LoadOptions
-from midway_hub.models.storage.attaching import attach_heads
-from midway_hub.models.storage.cards import licence_of
+from midway_hub.models.storage.heads.attaching import attach_heads
+from midway_hub.models.storage.heads.own_classes import edited_classes
+from midway_hub.models.storage.heads.parts import map_tensors, stored_processor
 from midway_hub.models.storage.load_report import LoadedState, LoadReport
-from midway_hub.models.storage.own_classes import edited_classes
-from midway_hub.models.storage.parts import map_tensors, stored_processor
 from midway_hub.models.storage.resolving import resolve, resolve_part
+from midway_hub.models.storage.sharing.cards import licence_of
 from midway_hub.models.storage.states import restore_flags, submodule_state
 from midway_hub.models.storage.weight_checks import PENDING_WEIGHTS, StoredWeights, WeightsMismatchError
 

@@ -14,7 +14,7 @@ from midway_hub.hub.published import fetch_registered_file, mirror_of, open_publ
 from midway_hub.hub.repository import Repository, commit_of
 from midway_hub.hub.sources import Resolved, fetch_checkpoint, locate, open_bundled, open_folder, open_local
 from midway_hub.hub.weight_files import HEAD_TYPE, HEADS, is_pickle, read_header, stored_type
-from midway_hub.models.storage.composition import open_composition
+from midway_hub.models.storage.heads.composition import open_composition
 from midway_hub.registry import (
     RegisteredName,
     RegistryEntry,
@@ -119,7 +119,7 @@ def resolve_part(
 
 
 def _convert(file: Path, folder: Path) -> None:
-    from midway_hub.models.storage.convert import (
+    from midway_hub.models.storage.conversion.convert import (
         convert_checkpoint,  # imports torch, which a cached folder does not need
     )
 
@@ -169,7 +169,7 @@ def resolve_heads(name_or_path: str | os.PathLike[str], *, revision: str | None 
 
 def _published_heads(entry: RegistryEntry, access: dict[str, Any]) -> Path | None:
     """Fetch the heads that belong to an entry's weights; those of a `.pth` are converted once."""
-    from midway_hub.models.storage.convert import convert_heads
+    from midway_hub.models.storage.conversion.convert import convert_heads
 
     weights = open_published(entry, _convert, **access)
     if is_pickle(str(entry.filename)) and not weights.converted:

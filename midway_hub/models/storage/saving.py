@@ -30,8 +30,8 @@ from midway_hub.models.heads.staleness import stale_heads
 from midway_hub.models.layers.initialisation import SkipMetaInitialisation
 from midway_hub.models.layers.sampling import is_sharded
 from midway_hub.models.storage.adapters import write_tags
-from midway_hub.models.storage.cards import renew_card
-from midway_hub.models.storage.parts import stored_processor
+from midway_hub.models.storage.heads.parts import stored_processor
+from midway_hub.models.storage.sharing.cards import renew_card
 from midway_hub.models.storage.states import flags_to_store, stored_form, submodule_state
 from midway_hub.models.storage.weight_checks import NETWORK_PARTS, PENDING_WEIGHTS, StoredWeights
 from midway_hub.models.storage.wrappers import check_loadable, tensor_shapes, unwrapped_keys

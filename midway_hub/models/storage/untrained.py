@@ -16,7 +16,7 @@ from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.rules import checked_precision
 from midway_hub.models.running.devices import checked_device
 from midway_hub.models.storage.arguments import check_config_keywords, device_of_map
-from midway_hub.models.storage.own_classes import requested_classes, set_classes
+from midway_hub.models.storage.heads.own_classes import requested_classes, set_classes
 from midway_hub.models.storage.states import submodule_state
 from midway_hub.registry import RegistryEntry, config_of, head_configs
 

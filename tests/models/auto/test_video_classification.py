@@ -17,7 +17,7 @@ from transformers import AutoModelForVideoClassification, AutoVideoProcessor, Tr
 
 import midway_hub as mh
 from midway_hub.media.video.writer import write_video
-from midway_hub.models.storage.upload import checkpoint_files
+from midway_hub.models.storage.sharing.upload import checkpoint_files
 
 NAMES = {0: "down", 1: "up"}
 SIZE = 32

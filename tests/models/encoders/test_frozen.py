@@ -32,7 +32,7 @@ from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.frozen import config_for_encoder
 from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.processing import IMAGENET
-from midway_hub.models.storage.cards import write_model_card
+from midway_hub.models.storage.sharing.cards import write_model_card
 
 SIZES = {"hidden_size": 48, "num_hidden_layers": 4, "num_attention_heads": 4, "intermediate_size": 96}
 KINDS = {

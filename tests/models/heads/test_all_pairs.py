@@ -9,7 +9,7 @@ from tiny_networks import TINY, WARPING
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.heads.all_pairs.head import MOST_CELLS, matched_level
 from midway_hub.models.running.flow import flow_sequence
-from midway_hub.models.storage.parts import IncompatibleHeadError
+from midway_hub.models.storage.heads.parts import IncompatibleHeadError
 
 
 def network(**settings):

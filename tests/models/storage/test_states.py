@@ -14,8 +14,8 @@ from torch.testing import assert_close
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.encoders.published import PublishedWeights
+from midway_hub.models.storage.heads.parts import Trunk
 from midway_hub.models.storage.identity import network_identity, weights_digest
-from midway_hub.models.storage.parts import Trunk
 from midway_hub.models.storage.states import without_published_weights
 
 pytestmark = pytest.mark.filterwarnings("ignore:Training the encoder")

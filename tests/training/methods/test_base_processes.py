@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from small_methods import tiny_overrides
 from training_runs import finish
 
-from midway_hub.models.storage.convert import convert_checkpoint
+from midway_hub.models.storage.conversion.convert import convert_checkpoint
 from midway_hub.training.methods import all_methods
 
 pytestmark = pytest.mark.slow

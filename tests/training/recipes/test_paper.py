@@ -5,7 +5,7 @@ from task_recipes import load_task_config
 
 from midway_hub import MidwayConfig
 from midway_hub._utils.files.changes import differences
-from midway_hub.models.storage.cards import card_of
+from midway_hub.models.storage.sharing.cards import card_of
 from midway_hub.training.recipes import list_recipes, read_recipe
 from midway_hub.training.runs.pretraining_config import load_config, make_plan
 

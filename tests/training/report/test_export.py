@@ -15,7 +15,7 @@ from midway_hub import MidwayNetwork
 from midway_hub.checkpoints.verify import verify
 from midway_hub.hub.credits import Origin, find_origins, write_credits
 from midway_hub.models.processing import MidwayImageProcessor
-from midway_hub.models.storage.cards import MARKER, generated_card
+from midway_hub.models.storage.sharing.cards import MARKER, generated_card
 from midway_hub.training.engine.checkpoint import Checkpoint, Checkpoints
 from midway_hub.training.engine.protocol import Run, RunLength
 from midway_hub.training.engine.settings import EngineSettings

@@ -16,7 +16,7 @@ from transformers import AutoConfig, AutoImageProcessor, AutoModel
 
 import midway_hub as mh
 from midway_hub.hub.completed import completed_folder
-from midway_hub.models.storage.convert import convert_checkpoint
+from midway_hub.models.storage.conversion.convert import convert_checkpoint
 from midway_hub.registry import get_entry
 from midway_hub.training.data import manifests
 from midway_hub.training.runs import completion

@@ -15,7 +15,7 @@ from midway_hub import MidwayConfig, MidwayNetwork, load_encoder
 from midway_hub.hub.weight_files import HEADS
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.models.processing import MidwayImageProcessor
-from midway_hub.models.storage.convert import convert_checkpoint
+from midway_hub.models.storage.conversion.convert import convert_checkpoint
 from midway_hub.models.storage.states import without_published_weights
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.engine.settings import ConfigurationChangedError

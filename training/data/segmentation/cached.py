@@ -15,7 +15,7 @@ from midway_hub._utils.files.atomic import whole_file
 from midway_hub._utils.progress import told
 from midway_hub.media.labels import IGNORE
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.storage.parts import Trunk
+from midway_hub.models.storage.heads.parts import Trunk
 from midway_hub.segmentation.crops import LabelledFeatures, encode_labelled, label_weights, reduce_labels
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.segmentation.datasets import ExportedFolder, SegmentationDataset

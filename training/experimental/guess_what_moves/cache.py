@@ -23,7 +23,7 @@ from midway_hub._utils.files.atomic import whole_file
 from midway_hub.media.bars import Bars, find_bars, sample_frames
 from midway_hub.media.video import FrameReader
 from midway_hub.models.running.segmentation import segmentation_features
-from midway_hub.models.storage.parts import Trunk
+from midway_hub.models.storage.heads.parts import Trunk
 from midway_hub.training.data.flow_provider import FlowProvider
 from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.experimental.guess_what_moves.sampling import OFFSETS, Sample, Selection, Videos

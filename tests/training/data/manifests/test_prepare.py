@@ -21,7 +21,7 @@ from midway_hub import open_video, sample_clip
 from midway_hub._utils import retries
 from midway_hub.media.download import FetchError, UnreachableError
 from midway_hub.media.video.writer import write_video
-from midway_hub.models.storage.cards import card_of
+from midway_hub.models.storage.sharing.cards import card_of
 from midway_hub.training.data import manifests
 from midway_hub.training.data.manifests import list_manifests, prepare, read_manifest, urls_of
 from midway_hub.training.data.manifests.fingerprints import check_fingerprint, timeline

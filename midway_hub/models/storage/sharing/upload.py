@@ -33,7 +33,7 @@ from midway_hub.hub.weight_files import (
     weight_names,
 )
 from midway_hub.models.encoders.config import FrozenEncoderConfig
-from midway_hub.models.storage.cards import credit_lines, generated_card, is_handwritten, is_kept
+from midway_hub.models.storage.sharing.cards import credit_lines, generated_card, is_handwritten, is_kept
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel

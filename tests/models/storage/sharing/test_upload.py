@@ -9,7 +9,7 @@ from hub_files import TINY, WEIGHTS, safetensors_bytes, sharded, write
 from hub_server import Hub
 
 from midway_hub.checkpoints import push_folder, resolve
-from midway_hub.models.storage.cards import MARKER
+from midway_hub.models.storage.sharing.cards import MARKER
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from midway_hub import MidwayBackbone, MidwayConfig, MidwayImageProcessor, Midwa
 from midway_hub.checkpoints.verify import describe_network
 from midway_hub.hub import CorruptWeightsError
 from midway_hub.models.heads.base import MissingHeadError
-from midway_hub.models.storage.cards import write_model_card
-from midway_hub.models.storage.parts import IncompatibleHeadError
+from midway_hub.models.storage.heads.parts import IncompatibleHeadError
+from midway_hub.models.storage.sharing.cards import write_model_card
 from midway_hub.registry import HeadSource, get_entry
 
 FAST = "midway_pico_fast"  # midway_pico's encoder and dynamics, with a pixel-only flow head

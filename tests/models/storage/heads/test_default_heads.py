@@ -27,7 +27,7 @@ from midway_hub.inference.core import models as loading
 from midway_hub.inference.core.model_cache import ModelCache
 from midway_hub.models.heads.base import MissingHeadError, build_head
 from midway_hub.models.running.segmentation import predict_classes
-from midway_hub.models.storage.head_hint import head_hint
+from midway_hub.models.storage.heads.head_hint import head_hint
 from midway_hub.models.storage.identity import network_identity
 from midway_hub.registry import COMPLETED, FLOW_MODEL, config_of, get_entry
 

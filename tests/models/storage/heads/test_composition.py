@@ -23,8 +23,8 @@ from midway_hub.checkpoints.verify import golden_outputs, save_golden, verify
 from midway_hub.hub.credits import find_origins
 from midway_hub.hub.weight_files import WEIGHTS
 from midway_hub.models.heads.base import MissingHeadError
+from midway_hub.models.storage.heads.parts import IncompatibleHeadError
 from midway_hub.models.storage.identity import weights_digest
-from midway_hub.models.storage.parts import IncompatibleHeadError
 from midway_hub.registry import HeadSource, bundled_folder, compose, get_entry, list_models, register_checkpoint
 
 SLOWER = HeadSource("midway_pico_fast", settings={"updates": 2})

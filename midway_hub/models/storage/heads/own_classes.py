@@ -19,7 +19,7 @@ from midway_hub.models.heads.class_sets import ClassSelection, checked_selection
 from midway_hub.models.heads.guided import small_head_config
 from midway_hub.models.heads.segmentation import SegmentationHeadConfig
 from midway_hub.models.heads.staleness import stale_heads, start_histories
-from midway_hub.models.storage.default_heads import attach_default_head
+from midway_hub.models.storage.heads.default_heads import attach_default_head
 
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork

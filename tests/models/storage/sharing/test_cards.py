@@ -14,8 +14,8 @@ from midway_hub import registry
 from midway_hub.hub import WeightsNotFoundError
 from midway_hub.models.config import MidwayConfig
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.storage import cards
-from midway_hub.models.storage.cards import write_model_card
+from midway_hub.models.storage.sharing import cards
+from midway_hub.models.storage.sharing.cards import write_model_card
 from midway_hub.registry import Measured, RegistryEntry, Reported, UnknownModelError, get_entry, list_models
 
 CHECKOUT = ROOT / "model_cards"

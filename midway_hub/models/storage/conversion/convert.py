@@ -25,7 +25,7 @@ from midway_hub._utils.messages import shown
 from midway_hub._utils.version import __version__
 from midway_hub.hub.weight_files import CONFIG, CONVERSION, HEADS, PREPROCESSOR, WEIGHTS, Shape, is_weight_file
 from midway_hub.models.config import MidwayConfig
-from midway_hub.models.storage import authors
+from midway_hub.models.storage.conversion import authors
 from midway_hub.registry import COMPLETED, IMAGENET_MEAN, IMAGENET_STD, of_file
 
 __all__ = ["ConversionError", "ConversionReport", "UnsafePickleError", "convert_checkpoint"]

@@ -20,7 +20,12 @@ from safetensors.torch import load_file
 
 from midway_hub.models.config import MidwayConfig
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.storage.convert import ConversionError, ConversionReport, UnsafePickleError, convert_checkpoint
+from midway_hub.models.storage.conversion.convert import (
+    ConversionError,
+    ConversionReport,
+    UnsafePickleError,
+    convert_checkpoint,
+)
 
 TINY: dict[str, Any] = {"embed_dim": 24, "motion_dim": 12, "depth": 9}
 SHALLOW = {"dynamics_depth": 2}  # for tests that do not look at the blocks
@@ -221,7 +226,7 @@ def test_omegaconf_recipe_is_read_without_omegaconf(tmp_path: Path) -> None:
     build_authors_checkpoint(tmp_path / "authors.pth", **TINY, args="omegaconf", recipe=recipe)
     script = (
         "import sys; sys.modules['omegaconf'] = None\n"
-        "from midway_hub.models.storage.convert import convert_checkpoint\n"
+        "from midway_hub.models.storage.conversion.convert import convert_checkpoint\n"
         f"report = convert_checkpoint({str(tmp_path / 'authors.pth')!r}, {str(tmp_path / 'out')!r})\n"
         "c = report.config; print(c.num_heads, c.midway_heads, c.backward_heads, c.predictor_heads)\n"
         "print([name for name in sys.modules if name.startswith('omegaconf.')])\n"

@@ -27,7 +27,7 @@ from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.heads.staleness import IncompatibleHeadError
 from midway_hub.models.layers.regions import compilers
 from midway_hub.models.provenance import network_name
-from midway_hub.models.storage.head_hint import default_head_name
+from midway_hub.models.storage.heads.head_hint import default_head_name
 
 if TYPE_CHECKING:
     from midway_hub.hub.sources import Resolved
@@ -143,7 +143,7 @@ def _load(
     net: MidwayNetwork, task: str, name: str, earlier: _LoadedHead | None, *, offline: bool | None
 ) -> _LoadedHead:
     """Attach the first of a name's sources that fits to a view of the network."""
-    from midway_hub.models.storage.attaching import attach_heads
+    from midway_hub.models.storage.heads.attaching import attach_heads
 
     reasons: list[str] = []
     for files in chain([earlier.files] if earlier else [], _sources(net, name, reasons, offline=offline)):

@@ -43,7 +43,7 @@ def _write(
 ) -> None:
     from safetensors.torch import load_file, save_file  # a finished folder needs no torch
 
-    from midway_hub.models.storage.parts import composed_config
+    from midway_hub.models.storage.heads.parts import composed_config
 
     composed_config(base, list(zip(entry.heads, heads, strict=True))).to_json_file(folder / CONFIG)
     for path in small_files:

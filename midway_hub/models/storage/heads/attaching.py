@@ -21,7 +21,7 @@ from midway_hub.models.heads.staleness import refuse_stale_head
 from midway_hub.models.layers.sampling import sample_weights
 from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.models.running.auxiliary import auxiliary_of
-from midway_hub.models.storage.parts import (
+from midway_hub.models.storage.heads.parts import (
     Trunk,
     check_head_folder,
     head_resizing,

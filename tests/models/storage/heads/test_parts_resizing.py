@@ -5,7 +5,7 @@ import json
 import pytest
 
 from midway_hub import MidwayNetwork
-from midway_hub.models.storage.parts import IncompatibleHeadError
+from midway_hub.models.storage.heads.parts import IncompatibleHeadError
 
 
 @pytest.mark.whole

@@ -37,7 +37,7 @@ from midway_hub.hub.weight_files import (
     weight_files,
 )
 from midway_hub.models.encoders.config import FrozenEncoderConfig
-from midway_hub.models.storage.markdown import markdown_block, markdown_code, markdown_table, markdown_text
+from midway_hub.models.storage.sharing.markdown import markdown_block, markdown_code, markdown_table, markdown_text
 from midway_hub.registry import HEAD_TASKS, RegistryEntry, get_entry, of_file
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ def card_of(name: str) -> str:
     try:
         cards = Path(str(files("midway_hub.model_cards")))
     except ModuleNotFoundError:  # in a checkout that is not installed, they are next to the package
-        cards = Path(__file__).resolve().parents[3] / "model_cards"
+        cards = Path(__file__).resolve().parents[4] / "model_cards"
     card = cards / f"{entry.name}.md"
     return card.read_text(encoding="utf-8") if card.is_file() else _card_of_entry(entry)
 

@@ -6,8 +6,8 @@ from html import escape
 import pytest
 from markdown_it import MarkdownIt
 
-from midway_hub.models.storage.cards import made_from, write_model_card
-from midway_hub.models.storage.markdown import markdown_block, markdown_code, markdown_table, markdown_text
+from midway_hub.models.storage.sharing.cards import made_from, write_model_card
+from midway_hub.models.storage.sharing.markdown import markdown_block, markdown_code, markdown_table, markdown_text
 
 RENDERER = MarkdownIt().enable(["table", "strikethrough"])
 NAMES = ["<b>car</b>", "![x](y.png)", "*a* _b_ __c__", "a`b", "``", "a|b", "~~a~~", "&amp;", "back\\", "# a", "a_b"]
