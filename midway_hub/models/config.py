@@ -139,13 +139,14 @@ class MidwayConfig(ConfigLookupMixin, SavedLocally, BackboneConfigMixin, Labelle
         loss_ignore_index: The same, by the name that UperNet has for it.
 
     Raises:
-        ValueError: A value is out of range, is not divisible by another as required, or conflicts with its transformers
-            alias.
+        ValueError: A value is out of range, or is not divisible by another as required. Or it differs both from its
+            default and from its transformers alias, such as `hidden_size`.
     """
 
     model_type = "midway"
     attribute_map = {"hidden_size": "embed_dim", "num_hidden_layers": "depth", "num_attention_heads": "num_heads"}  # noqa: RUF012
 
+    # The encoder
     image_size: int = 224
     patch_size: int = 16
     num_channels: int = 3
@@ -161,6 +162,8 @@ class MidwayConfig(ConfigLookupMixin, SavedLocally, BackboneConfigMixin, Labelle
     layer_scale: float | None = None
     mlp_ratio: float = 4.0
     drop_path_rate: float = 0.0
+
+    # The dynamics
     dynamics: bool = True
     levels: Sequence[int] = (8, 5, 2)
     num_motion_tokens: int = 10
@@ -176,6 +179,8 @@ class MidwayConfig(ConfigLookupMixin, SavedLocally, BackboneConfigMixin, Labelle
     gating: bool = True
     projection_dim: int | None = None
     position_dim: int = 0
+
+    # Further parts
     encoder: dict[str, Any] | None = None
     target_network: str = "ema"
     pair_decoder: dict[str, Any] | None = None
@@ -195,8 +200,6 @@ class MidwayConfig(ConfigLookupMixin, SavedLocally, BackboneConfigMixin, Labelle
     def __post_init__(self, **kwargs: Any) -> None:
         for alias in self.attribute_map.keys() & kwargs.keys():
             self._set_by_alias(alias, kwargs.pop(alias))
-        if isinstance(self.levels, list | tuple):
-            self.levels = _level_blocks(self.levels, self.depth)
 
         # The parts are stored as plain data, so that transformers can save and compare them.
         if self.encoder is not None:
@@ -295,7 +298,7 @@ class MidwayConfig(ConfigLookupMixin, SavedLocally, BackboneConfigMixin, Labelle
         return config
 
     def check_values(self) -> None:
-        """Validate the configuration. Call it again after changing attributes.
+        """Validate the configuration, and turn `levels` into a list of blocks. Call it again after changing attributes.
 
         Raises:
             ValueError: A value is out of range, or the components are incompatible.
@@ -321,6 +324,8 @@ class MidwayConfig(ConfigLookupMixin, SavedLocally, BackboneConfigMixin, Labelle
                 f"num_heads {self.num_heads} = {self.embed_dim // self.num_heads}"
             )
 
+        if isinstance(self.levels, list | tuple):
+            self.levels = _level_blocks(self.levels, self.depth)
         levels = self.levels
         are_blocks = isinstance(levels, list) and all(type(each) is int and 0 <= each < self.depth for each in levels)
         if self.dynamics and not (levels and are_blocks and levels == sorted(set(levels), reverse=True)):

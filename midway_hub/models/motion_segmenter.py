@@ -20,7 +20,7 @@ from midway_hub.models.outputs import Features
 from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.models.processing.validation import check_values
 from midway_hub.models.rules import normalise_layers
-from midway_hub.models.storage.loading import align
+from midway_hub.models.storage.alignment import align
 from midway_hub.models.storage.weight_checks import check_keys
 from midway_hub.models.storage.wrappers import check_loadable, tensor_shapes
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD

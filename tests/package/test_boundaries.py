@@ -141,7 +141,14 @@ def test_running_functions_need_no_network():
 
 def test_few_storage_files_know_the_network():
     above = ("midway_hub.models.network.", "midway_hub.models.pretrained.", "midway_hub.models.trainable.")
-    changing_a_network = ("from_encoder", "loading", "heads.attaching", "heads.default_heads", "heads.own_classes")
+    changing_a_network = (
+        "finishing",
+        "from_encoder",
+        "loading",
+        "heads.attaching",
+        "heads.default_heads",
+        "heads.own_classes",
+    )
     above += tuple(f"midway_hub.models.storage.{name}." for name in changing_a_network)
     for name in ("adapters", "resolving", "saving", "states", "heads/composition", "heads/parts", "sharing/upload"):
         imported = imported_modules(imports_in(tree_of(PACKAGE / "models" / "storage" / f"{name}.py")))

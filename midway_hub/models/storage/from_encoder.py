@@ -12,7 +12,7 @@ from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.frozen import AnyEncoder, config_for_encoder
 from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.storage.arguments import LoadOptions, check_config_keywords, device_of_map
-from midway_hub.models.storage.loading import finish_loading
+from midway_hub.models.storage.finishing import finish_loading
 from midway_hub.models.storage.weight_checks import PENDING_WEIGHTS, StoredWeights
 
 NEED_STORED_WEIGHTS = (

@@ -5,6 +5,7 @@ record which weights are trainable.
 """
 
 import copy
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
@@ -86,6 +87,13 @@ def _has_other_parts(net: nn.Module, state: Mapping[str, Tensor], prefix: str) -
     return all(
         prefix + key in state for key, _ in net.named_parameters() if not key.startswith(("student.", "teacher."))
     )
+
+
+def with_mapped_keys[T](state: Mapping[str, T], key_mapping: Mapping[str, str]) -> dict[str, T]:
+    """Rename keys by the patterns and replacements of transformers' `key_mapping`."""
+    for pattern, replacement in key_mapping.items():
+        state = {re.sub(pattern, replacement, key, count=1): value for key, value in state.items()}
+    return dict(state)
 
 
 def submodule_state[T](state: Mapping[str, T], prefix: str) -> dict[str, T]:

@@ -7,10 +7,11 @@ import pytest
 import torch
 from doc_pages import PAGES
 from locations import ROOT
+from safetensors.torch import load_file, save_file
 from torch import nn
 from transformers import AutoImageProcessor, AutoModel, Dinov2Config, Dinov2Model
 
-from midway_hub import MidwayNetwork
+from midway_hub import MidwayConfig, MidwayNetwork
 
 PIXELS = torch.linspace(-1, 1, 3 * 32 * 32).view(1, 3, 32, 32)
 
@@ -67,6 +68,27 @@ def test_saved_classifier_loads(name, bias, tmp_path):
     loaded = MidwayNetwork.from_pretrained(tmp_path)
     for each in (loaded, loaded.with_shared_encoder()):
         torch.testing.assert_close(each.encoder()(PIXELS), net.encoder()(PIXELS))
+
+
+def test_key_mapping_renames_a_classifier(tmp_path):
+    net = MidwayNetwork.from_pretrained("midway_pico").with_shared_encoder()
+    net.encoder().head = nn.Linear(net.num_features, 5)
+    net.save_pretrained(tmp_path)
+    file = tmp_path / "model.safetensors"
+    save_file({key.replace("student.", "backbone."): each.clone() for key, each in load_file(file).items()}, file)
+    loaded = MidwayNetwork.from_pretrained(tmp_path, key_mapping={"^backbone": "student"})
+    torch.testing.assert_close(loaded.encoder()(PIXELS), net.encoder()(PIXELS))
+
+
+def test_levels_are_read_as_by_the_constructor():
+    config = MidwayConfig.from_pretrained("midway_pico")
+    for levels in tuple(config.levels), [(level + 1) / config.depth for level in config.levels]:
+        assert MidwayNetwork.from_pretrained("midway_pico", levels=levels).config.levels == config.levels
+
+
+def test_wrong_argument_is_named():
+    with pytest.raises(ValueError, match="arguments out_indices"):
+        MidwayNetwork.from_pretrained("midway_pico", out_indices=[99])
 
 
 def test_unloadable_classifier_is_not_saved(tiny_net, tmp_path):
