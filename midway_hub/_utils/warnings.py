@@ -1,11 +1,14 @@
 """Warnings that point at the user's code, collecting those of one computation, and logging each only once."""
 
-import inspect
 import logging
+import os
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+
+# Spelled as in the names of the modules' files. So no link is resolved: `training/` is imported through one.
+_PACKAGE_PREFIX = os.path.dirname(os.path.dirname(__file__)) + os.sep  # noqa: PTH120
 
 _collected: ContextVar[list[str] | None] = ContextVar("collected warnings", default=None)
 
@@ -13,12 +16,7 @@ _collected: ContextVar[list[str] | None] = ContextVar("collected warnings", defa
 def warn_user(message: str, category: type[Warning] = UserWarning) -> None:
     """Issue a warning from the line that called into this package."""
     _collect(message)  # Python shows a warning only once per line
-    level = 1
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_globals.get("__name__", "").startswith("midway_hub."):
-        level += 1
-        frame = frame.f_back
-    warnings.warn(message, category, stacklevel=level)
+    warnings.warn(message, category, skip_file_prefixes=(_PACKAGE_PREFIX,))
 
 
 @contextmanager

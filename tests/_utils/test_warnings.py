@@ -4,6 +4,9 @@ import logging
 import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
+
+import pytest
 
 from midway_hub._utils.warnings import collect_warnings, log_warnings_once, warn_user
 
@@ -57,3 +60,11 @@ def test_threads_collect_only_their_own():
 
     with ThreadPoolExecutor(2) as pool:
         assert [*pool.map(compute, "ab")] == [["a"], ["b"]]
+
+
+@pytest.mark.parametrize("module", ["midway_hub.media.labels", "midway_hub.training.configuration.text"])
+def test_a_warning_points_at_the_users_line(module):
+    inside_package = compile("warn_user('the camera travels')", import_module(module).__file__, "exec")
+    with pytest.warns(UserWarning, match="camera") as caught:
+        exec(inside_package, {"warn_user": warn_user})
+    assert caught[0].filename == __file__
