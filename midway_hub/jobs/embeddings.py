@@ -33,7 +33,8 @@ from midway_hub.media.series import select_frames
 from midway_hub.media.sources import CLIPS, FILES, TABLE_ROWS, Inputs, Source, Sources, StrPath, find_clips
 from midway_hub.media.video.images import FOLDER_FPS
 from midway_hub.media.video.timing import IMAGE_TIMING
-from midway_hub.migrations.result_folders import predates_checksums, table_keys
+from midway_hub.migrations.array_files import predates_checksums
+from midway_hub.migrations.tables import table_keys
 from midway_hub.models.network import MidwayNetwork
 
 TABLE_SUFFIX = ".parquet"

@@ -27,7 +27,7 @@ from midway_hub.media.inputs import lacks_times
 from midway_hub.media.lists.locations import LOCATION, Location, stored_locations
 from midway_hub.media.sources import Source, own_name
 from midway_hub.media.time_steps import RATE_TOLERANCE, ROUNDING
-from midway_hub.migrations.result_folders import path_without_root
+from midway_hub.migrations.array_files import path_without_root
 from midway_hub.models.fingerprints import short_fingerprint
 from midway_hub.models.provenance import DYNAMICS_FINGERPRINT, ENCODER_FINGERPRINT
 

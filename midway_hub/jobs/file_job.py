@@ -38,7 +38,8 @@ from midway_hub.media.inputs import open_source, with_shared_scales
 from midway_hub.media.outputs import output_suffix
 from midway_hub.media.parts import is_trimmed
 from midway_hub.media.sources import Source, Sources, StrPath
-from midway_hub.migrations.result_folders import is_input_of_arrays, upgrade_array_request
+from midway_hub.migrations.array_files import upgrade_array_request
+from midway_hub.migrations.job_inputs import InputState, compare_array_input
 from midway_hub.migrations.revisions import revision_of_arrays, was_misread
 from midway_hub.models.running.precision import avoid_emulated_precision
 
@@ -141,12 +142,12 @@ class FileJob(Job[FileTask]):
         if stored is None:  # a damaged file may be ours, and is moved aside
             return replace(task, conflict="" if condition == "damaged" else FOREIGN)
         if INPUT_CHECKSUM in metadata:
-            is_same_input: bool | None = metadata[INPUT_CHECKSUM] == inputs.checksum
+            input_state: InputState = "same" if metadata[INPUT_CHECKSUM] == inputs.checksum else "changed"
         else:
-            is_same_input = is_input_of_arrays(stored, source.paths, inputs.files)
+            input_state = compare_array_input(stored, source.paths, inputs.files)
         if conflict := self._mismatch(task.source, stored):
             return replace(task, conflict=conflict)
-        if is_same_input is False:
+        if input_state == "changed":
             return replace(task, conflict="the files of its source have changed")
         if was_misread(self.inputs_of(source), revision_of_arrays(metadata)):
             return replace(task, conflict=MISREAD)
@@ -157,7 +158,7 @@ class FileJob(Job[FileTask]):
         if condition == "intact" and not self._has_start(source, output):
             return replace(task, conflict="it does not begin at the start of its part")
 
-        is_current = bool(is_same_input) and self._describes(metadata, source)
+        is_current = input_state == "same" and self._describes(metadata, source)
         can_stay = is_current and (condition == "intact" or not self.overwrite)
         if can_stay and condition in ("intact", "unverified"):
             receipt.accept(output)

@@ -19,8 +19,9 @@ from midway_hub.jobs.records import ARCHIVE, MISREAD, claim_folder, read_record,
 from midway_hub.media.clip import Reading
 from midway_hub.media.inputs import check_times
 from midway_hub.media.sources import Source
-from midway_hub.migrations.result_folders import EarlierInputs, adaptive_videos, kept_by_overwriting
+from midway_hub.migrations.job_inputs import EarlierInputs, kept_by_overwriting
 from midway_hub.migrations.revisions import revision_of_folder, was_misread
+from midway_hub.migrations.segmentation_folders import adaptive_videos
 
 INPUTS = "inputs"  # key of the names of the sources, which are recorded before anything is written for them
 
@@ -115,9 +116,9 @@ class FolderJob[FolderTaskT: FolderTask](Job[FolderTaskT]):
             receipt = task.receipt
             is_changed = receipt.has_other_input
             if not receipt.exists:
-                is_same = earlier.is_same(name, receipt.inputs.files)
-                receipt.adopts_files = is_same is True
-                is_changed = is_same is False
+                input_state = earlier.compare(name, receipt.inputs.files)
+                receipt.adopts_files = input_state == "same"
+                is_changed = input_state == "changed"
             is_known = receipt.exists or name in recorded or name in earlier
 
             reason = ""

@@ -38,7 +38,7 @@ from midway_hub.media.clip import Reading
 from midway_hub.media.identity import files_identity
 from midway_hub.media.sources import Source, Sources, StrPath
 from midway_hub.media.video import FrameReader, open_video
-from midway_hub.migrations.result_folders import started_cameras
+from midway_hub.migrations.tables import started_cameras
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.models.processing.validation import need_finite

@@ -26,7 +26,7 @@ from midway_hub._utils.files.json import read_json, write_json
 from midway_hub._utils.files.reuse import describe_mismatch
 from midway_hub.hub.cache import own_cache
 from midway_hub.jobs.records import ARCHIVE, record_lock
-from midway_hub.migrations.result_folders import upgrade_request
+from midway_hub.migrations.segmentation_folders import upgrade_request
 
 RECEIPTS = ".receipts"  # the folder of journals, among the outputs
 CACHE_BYTES = 2**30  # for the archives of all folders

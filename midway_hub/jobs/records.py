@@ -13,7 +13,7 @@ from midway_hub._utils.files.reuse import claim
 from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub.hub.cache import read_note
 from midway_hub.inference.core.stored_models import MODEL
-from midway_hub.migrations.result_folders import upgrade_request
+from midway_hub.migrations.segmentation_folders import upgrade_request
 
 FORMAT = 2
 LOOK = "look"  # key of a request's drawing options; absent if the run writes no images

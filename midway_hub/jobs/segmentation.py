@@ -30,7 +30,7 @@ from midway_hub.media.identity import InputFiles
 from midway_hub.media.inputs import open_source, warn_of_unused_options, with_shared_scales
 from midway_hub.media.outputs import resumable_folder
 from midway_hub.media.sources import Source
-from midway_hub.migrations.result_folders import ignores_processor_size, upgrade_request
+from midway_hub.migrations.segmentation_folders import ignores_processor_size, upgrade_request
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.storage.identity import head_request, network_identity, network_request
 

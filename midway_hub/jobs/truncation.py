@@ -14,7 +14,7 @@ from midway_hub.inference.core.array_files import read_metadata
 from midway_hub.media.checksums import verify_checksum
 from midway_hub.media.clip import ALL_FRAMES, VideoClip
 from midway_hub.media.flow.formats import read_flow
-from midway_hub.migrations.result_folders import predates_checksums
+from midway_hub.migrations.array_files import predates_checksums
 
 PNG_ENDING = b"IEND\xaeB`\x82"
 

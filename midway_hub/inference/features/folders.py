@@ -21,7 +21,7 @@ from midway_hub._utils.files.json import load_json
 from midway_hub._utils.files.listing import files_below
 from midway_hub.inference.core.array_files import FORMATS, Layout, read_layout, read_rows
 from midway_hub.media.lists.locations import LOCATION
-from midway_hub.migrations.result_folders import path_without_root, seconds_in_name, source_of_linked_folder
+from midway_hub.migrations.array_files import path_without_root, seconds_in_name, source_of_linked_folder
 
 LATENTS = "latents_level_"  # begins the name of each level's array
 PAIR_TIMES = "pair_timestamps"  # in a file that also has features, whose `timestamps` are those of single frames
