@@ -300,9 +300,9 @@ def upgrade_architecture(architecture: dict[str, Any], head: object) -> dict[str
 # Validation and chains
 
 
-def validates_still_pairs(initial_metrics: Mapping[str, Any]) -> bool:
-    """Return whether a run's validation includes pairs without motion, given its record of step 0, or an empty one."""
-    return bool(initial_metrics) and initial_metrics.get("with_still", True)
+def upgrade_initial_record(record: Mapping[str, Any]) -> dict[str, Any]:
+    """Complete a run's `held_out.json`. A run that predates `with_still` goes on validating on pairs without motion."""
+    return {"spread": None, "transfer": None, "with_still": True, **record}
 
 
 def chain_as_begun(chain: Any, out: Path, read_chain: Callable[[str], Any]) -> Any:

@@ -21,7 +21,7 @@ from rich.console import Console
 from rich.table import Table
 
 from midway_hub.media.samples import sample_clip
-from midway_hub.training.runs.preparation import FeatureCache
+from midway_hub.training.runs.feature_cache import FeatureCache
 from midway_hub.training.runs.pretraining import build_parts
 from midway_hub.training.runs.pretraining_config import RunConfig, load_config
 

@@ -100,7 +100,7 @@ def cache_features(
 
     To train on the features: data.source=features data.path=OUT
     """
-    from midway_hub.training.runs.preparation import FeatureCache
+    from midway_hub.training.runs.feature_cache import FeatureCache
     from midway_hub.training.runs.pretraining_config import load_config
 
     cache = FeatureCache(

@@ -433,8 +433,8 @@ def _exit_if_interrupted(outcome: Outcome | None) -> None:
 @command(more_app, panel="More")
 def trace(recipe: Recipe, overrides: Overrides = None) -> None:
     """Run one pretraining step on the CPU and print its shapes, losses and parameter groups."""
-    from midway_hub.training.runs.preparation import trace_run
     from midway_hub.training.runs.pretraining_config import load_config
+    from midway_hub.training.runs.tracing import trace_run
 
     console.say(trace_run(load_config(recipe, overrides or ())))
 

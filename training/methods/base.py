@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from transformers import PreTrainedModel
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.encoders.config import FrozenEncoderConfig
@@ -159,7 +160,7 @@ class Method(Trainable):
 
     @property
     @abstractmethod
-    def readable(self) -> nn.Module:
+    def readable(self) -> PreTrainedModel:
         """The module that probes evaluate: it has `encode`, and a `config` with `patch_size` and `dynamics`."""
 
     @classmethod
@@ -371,7 +372,7 @@ class HubMethod(Method):
     """Base class of methods that train a `MidwayNetwork` as `network.model`, which is probed and exported."""
 
     @property
-    def readable(self) -> nn.Module:
+    def readable(self) -> PreTrainedModel:
         return self.network.model
 
     def export(self) -> MidwayNetwork:

@@ -44,16 +44,10 @@ from midway_hub.training.runs.cached_videos import cache_frames, cache_videos, c
 from midway_hub.training.runs.cmp_validation import CmpValidation
 from midway_hub.training.runs.held_out import check_not_learned
 from midway_hub.training.runs.pretraining_config import RunConfig, make_plan
+from midway_hub.training.runs.probes import LabelProbe, SceneProbe
 from midway_hub.training.runs.run import CLIP_LOADING_KEYS, SHARDS, VIDEO_INDEX, TrainingRun, last_values
 from midway_hub.training.runs.scores import MIN_MIOU_GAIN, Score, ScoreMonitor
-from midway_hub.training.runs.validation import (
-    INITIAL_METRICS,
-    HeldOutFootage,
-    LabelProbe,
-    SceneProbe,
-    Validation,
-    total_warmup_steps,
-)
+from midway_hub.training.runs.validation import INITIAL_METRICS, HeldOutFootage, Validation, total_warmup_steps
 from midway_hub.training.runs.verdict import Finding
 from midway_hub.training.runs.warm_start import START, WarmStart, warm_start
 

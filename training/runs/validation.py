@@ -1,11 +1,10 @@
-"""Validation during pretraining: the monitor of a run's held-out frame pairs, and the engine's other probes."""
+"""Validation during pretraining: whether a run learns to predict its held-out frame pairs."""
 
 import logging
-import math
 from collections.abc import Mapping
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -18,10 +17,9 @@ from midway_hub.training.data.examples import MovingPairs, example_batches
 from midway_hub.training.data.needs import PAIR, Crops, Needs
 from midway_hub.training.data.settings import GapSettings
 from midway_hub.training.data.sources.videos import VideoSource
-from midway_hub.training.data.synthetic import WorldSettings, held_out_seeds, render_pairs
+from midway_hub.training.data.synthetic import held_out_seeds, render_pairs
 from midway_hub.training.data.views.draw import ViewSettings
 from midway_hub.training.engine.protocol import Review, Trainable
-from midway_hub.training.evaluation.probes.labels import ProbeLabels
 from midway_hub.training.evaluation.probes.learning import (
     ERROR,
     SPREAD,
@@ -31,21 +29,14 @@ from midway_hub.training.evaluation.probes.learning import (
     measure_learning,
     measure_transfer,
 )
-from midway_hub.training.evaluation.probes.recognition import LinearProbe
 from midway_hub.training.evaluation.probes.scenes import (
-    HeldOutPairs,
-    ProbeSettings,
     held_out_pairs,
-    measure_scenes,
-    read_labelled_folder,
 )
-from midway_hub.training.evaluation.probes.tokens import normalisation_of
 from midway_hub.training.methods import Method
 from midway_hub.training.methods.latent_dynamics import FRAMES, WholeFrameViews
-from midway_hub.training.migrations import validates_still_pairs
+from midway_hub.training.migrations import upgrade_initial_record
 from midway_hub.training.report.learning import draw_learning
 from midway_hub.training.runs.pretraining_config import RunConfig
-from midway_hub.training.runs.scores import MIN_MIOU_GAIN, Score
 from midway_hub.training.runs.verdict import WARMUP_MULTIPLE
 
 _log = logging.getLogger("midway_hub")
@@ -57,9 +48,6 @@ TRANSFER_PIXELS = 4 * 224**2  # of all images that the transfer of motion is mea
 DRAWN_PAIRS = 6
 MAX_DRAWN_PATCHES = 144  # per frame; the peaks cost a pass of the predictor for each
 CROP_AREA = (0.4, 1.0)  # of a frame; crops differ so that the features of a fixed camera have a spread too
-PROBE_STEPS = 500  # the shortest interval of the linear probe, unless the run validates more often
-NUM_PROBES = 5  # after the one before training; a long run has more
-MAX_PROBE_STEPS = 5000  # the longest interval of the linear probe; three hours of the paper's pretraining
 
 
 class HeldOutFootage(NamedTuple):
@@ -82,6 +70,22 @@ class HeldOutFootage(NamedTuple):
         if self.whole:
             parts.append(f"{self.whole} whole videos" if self.whole > 1 else "1 whole video")
         return " and ".join(parts)
+
+
+class InitialRecord(NamedTuple):
+    """The contents of `INITIAL_METRICS`. A metric is None if it was not measured.
+
+    Attributes:
+        before: The prediction error before training, relative to copying.
+        spread: The feature spread before training.
+        transfer: The motion transfer error before training.
+        with_still: Whether the held-out pairs include those without motion, which copying predicts without error.
+    """
+
+    before: float | None = None
+    spread: float | None = None
+    transfer: float | None = None
+    with_still: bool = False
 
 
 class Validation:
@@ -113,13 +117,13 @@ class Validation:
 
     def draw(self, file: Path) -> None:
         """Save what the network makes of the held-out pairs that change most, if it has dynamics and is small."""
-        model = cast(Any, self._method.readable)
+        config = self._method.readable.config
         frames = [batch[FRAMES] for batch in self._pairs[1] if FRAMES in batch] if self._footage else []
-        if (
-            not (frames and model.config.dynamics)
-            or frames[0].shape[-2:].numel() > MAX_DRAWN_PATCHES * model.patch_size**2
-        ):
+        if not frames or not config.dynamics:
             return
+        if frames[0].shape[-2:].numel() > MAX_DRAWN_PATCHES * config.patch_size**2:
+            return
+
         frames.sort(key=lambda pair: -float(pair.diff(dim=1).abs().mean()))
         with torch.random.fork_rng(devices=()):
             save_picture(draw_learning(self._method.export(), torch.cat(frames[: 2 * DRAWN_PAIRS : 2])), file)
@@ -127,9 +131,10 @@ class Validation:
     def review(self, step: int, metrics: Mapping[str, float]) -> Review:
         """Describe the metrics of a step, and warn of failures. Those of step 0 are saved for later comparisons."""
         if step == 0:
-            with_still = validates_still_pairs(self._read_record())
-            record = {"before": metrics.get(ERROR), "spread": metrics[SPREAD], "with_still": with_still}
-            write_json(self._file, record | {"transfer": metrics.get(TRANSFER)})
+            record = self._read_record()._replace(
+                before=metrics.get(ERROR), spread=metrics[SPREAD], transfer=metrics.get(TRANSFER)
+            )
+            write_json(self._file, record._asdict())
 
         initial = self.initial_metrics() if step else {}
         warmup_steps = total_warmup_steps(self._method)
@@ -142,11 +147,14 @@ class Validation:
     def initial_metrics(self) -> dict[str, float]:
         """Return the metrics before training, as far as they were recorded."""
         record = self._read_record()
-        stored = {ERROR: record.get("before"), SPREAD: record.get("spread"), TRANSFER: record.get("transfer")}
+        stored = {ERROR: record.before, SPREAD: record.spread, TRANSFER: record.transfer}
         return {name: value for name, value in stored.items() if value is not None}
 
-    def _read_record(self) -> dict[str, Any]:
-        return read_json(self._file, keys=("before",)) if self._file.is_file() else {}
+    def _read_record(self) -> InitialRecord:
+        if not self._file.is_file():
+            return InitialRecord()
+        stored = upgrade_initial_record(read_json(self._file, keys=("before",)))
+        return InitialRecord(*(stored[name] for name in InitialRecord._fields))
 
     @cached_property
     def _images(self) -> Tensor:
@@ -175,7 +183,7 @@ class Validation:
 
         if self._footage is not None:
             source = self._footage.source
-            if not validates_still_pairs(self._read_record()):  # which copying predicts without error
+            if not self._read_record().with_still:
                 source = MovingPairs(source)
             try:
                 batches = list(example_batches(source, needs, count if config.feature_cache is None else CACHED_PAIRS))
@@ -187,59 +195,10 @@ class Validation:
         scenes = held_out_pairs(
             render_pairs(config.data.world, held_out_seeds(count)),
             size=max(needs.crops[FRAMES].size),
-            patch_size=cast(Any, self._method.readable).config.patch_size,
+            patch_size=self._method.readable.config.patch_size,
         )
         pairs = torch.stack([scenes.source, scenes.target], dim=1)
         return "held-out synthetic scenes", [{FRAMES: pair} for pair in pairs.split(1)]
-
-
-class LabelProbe:
-    """The engine's `Probe` of `validation.labels`. It reads only the encoder, so it suits any method and data source.
-
-    Args:
-        labels: The labelled images.
-        steps: The length of the run.
-        every_steps: The interval of the run's validation, or 0. The probe's is a multiple of it.
-    """
-
-    name = "linear_probe"
-    score = Score("miou", "linear probe mIoU", min_gain=MIN_MIOU_GAIN)
-
-    def __init__(self, labels: ProbeLabels, steps: int, every_steps: int) -> None:
-        unit = every_steps or PROBE_STEPS
-        self.every = unit * math.ceil(min(steps / NUM_PROBES, MAX_PROBE_STEPS) / unit)
-        self._probe = LinearProbe(labels)
-
-    def __call__(self, trainable: Trainable) -> dict[str, float]:
-        result = self._probe(cast(Method, trainable).readable)
-        return {"miou": result.miou, "accuracy": result.accuracy}
-
-
-class SceneProbe:
-    """The engine's `Probe` of the `probes` section, on held-out scenes that are rendered at the first call."""
-
-    name = "probe"
-
-    def __init__(self, settings: ProbeSettings, world: WorldSettings) -> None:
-        self.every = settings.every_steps
-        self._settings = settings
-        self._world = world
-        self._pairs: HeldOutPairs | None = None
-        self._images: tuple[Tensor, Tensor] | None = None
-
-    def __call__(self, trainable: Trainable) -> dict[str, float]:
-        network = cast(Any, cast(Method, trainable).readable)
-        settings = self._settings
-        if self._pairs is None:
-            crop = {
-                "size": settings.size,
-                "patch_size": network.config.patch_size,
-                "normalisation": normalisation_of(network),
-            }
-            if settings.dense and settings.images and settings.labels:
-                self._images = read_labelled_folder(settings.images, settings.labels, **crop)
-            self._pairs = held_out_pairs(render_pairs(self._world, held_out_seeds(settings.worlds)), **crop)
-        return measure_scenes(network, self._pairs, settings, self._images)
 
 
 def total_warmup_steps(method: Method) -> int:

@@ -23,7 +23,7 @@ from midway_hub.training.__main__ import app
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data import features as store
 from midway_hub.training.data.features import FeaturesError
-from midway_hub.training.runs.preparation import FeatureCache
+from midway_hub.training.runs.feature_cache import FeatureCache
 from midway_hub.training.runs.pretraining import build_parts, open_source, pretrain
 from midway_hub.training.runs.pretraining_config import load_config
 

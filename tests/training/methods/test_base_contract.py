@@ -19,9 +19,9 @@ from midway_hub.training.methods import HubMethod, all_methods, register
 from midway_hub.training.methods.base import hub_network
 from midway_hub.training.methods.optimization import AdamWSettings
 from midway_hub.training.recipes import list_recipes
-from midway_hub.training.runs.preparation import trace_run
 from midway_hub.training.runs.pretraining import build_parts, pretrain
 from midway_hub.training.runs.pretraining_config import RunConfig, load_config, parse_config
+from midway_hub.training.runs.tracing import trace_run
 
 NAMES = sorted(all_methods())
 RUNS = [pytest.param(name, marks=[] if name in ("midway", "cmp") else pytest.mark.whole) for name in NAMES]

@@ -16,7 +16,8 @@ from midway_hub.training.evaluation.probes.learning import ERROR, SPREAD, TRANSF
 from midway_hub.training.methods import extra_losses, register_loss
 from midway_hub.training.report.record import PROBE_MIOU, read_run
 from midway_hub.training.runs.pretraining import Pretraining
-from midway_hub.training.runs.validation import LabelProbe, Validation
+from midway_hub.training.runs.probes import LabelProbe
+from midway_hub.training.runs.validation import Validation
 
 SCENES = "data.world={size: [48, 64], textures: {tiles: 4, tile_size: 64}}"
 QUICK = ("steps=2", "data.workers=0", "data.visits_per_step=2", "data.pairs_per_visit=1", SCENES, *SHALLOW)

@@ -13,8 +13,8 @@ from training_runs import SHALLOW, SMALL, command, last_weights
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.report.record import PROBE_MIOU, read_run
 from midway_hub.training.runs.pretraining import Pretraining
+from midway_hub.training.runs.probes import LabelProbe
 from midway_hub.training.runs.scores import Score, ScoreMonitor
-from midway_hub.training.runs.validation import LabelProbe
 
 SCENES = "data.world={size: [48, 64], textures: {tiles: 4, tile_size: 64}}"
 QUICK = ("steps=3", "data.workers=0", "data.visits_per_step=2", "data.pairs_per_visit=1", SCENES, "probes.size=32")

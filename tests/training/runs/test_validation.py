@@ -18,7 +18,7 @@ from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.report.record import read_run
 from midway_hub.training.runs.pretraining import Pretraining, pretrain
 from midway_hub.training.runs.pretraining_config import load_config
-from midway_hub.training.runs.validation import LabelProbe
+from midway_hub.training.runs.probes import LabelProbe
 
 QUICK = ("data.workers=0", "data.world.size=[64,64]", "data.world.textures.tiles=4", "data.world.textures.tile_size=64")
 VIDEOS = ("data.source=videos", "data.path=videos", "data.gap.frames=[1,3]", "validation.held_out=0.25")

@@ -1,7 +1,6 @@
 """Whether a pretraining run is learning: three metrics on held-out frame pairs, and the warnings that they lead to."""
 
 from collections.abc import Iterable, Mapping
-from typing import Any, cast
 
 import torch
 import torch.nn.functional as F
@@ -39,7 +38,7 @@ def measure_learning(method: Method, batches: Iterable[Mapping[str, Tensor]]) ->
         they are constant or encode only the position. With dynamics, it is the lowest over the student's blocks that
         they read; without, it is that of the plain features.
     """
-    model = cast(Any, method.readable)
+    model = method.readable
     patches = []
     errors = []
     for batch in batches:
@@ -75,7 +74,7 @@ def measure_transfer(method: Method, images: Tensor) -> float:
         The error of predicting that image's shifted features at the finest level, divided by the error with the latents
         of the opposite shift. It is 1 if the predictor blurs, or if the latents carry only appearance.
     """
-    model = cast(Any, method.readable)
+    model = method.readable
     patch = model.patch_size
     height, width = images.shape[-2:]
     larger = F.interpolate(images.to(model.device), (height + 2 * patch, width + 2 * patch), mode="bilinear")
@@ -98,7 +97,7 @@ def measure_transfer(method: Method, images: Tensor) -> float:
 
 def _encode(method: Method, batch: Mapping[str, Tensor]) -> Tokens:
     """Return the tokens of a batch's frames, of which those of a frozen encoder may be cached."""
-    model = cast(Any, method.readable)
+    model = method.readable
     network = method.network
     if not isinstance(network, FrozenEncoderNetwork):
         return Tokens.encode(model, batch[FRAMES].flatten(0, 1))

@@ -112,7 +112,7 @@ class BackboneMethod(Method):
             super().check_architecture(model)
 
     @property
-    def readable(self) -> nn.Module:
+    def readable(self) -> PreTrainedModel:
         return self.network.backbone.model
 
     def export(self) -> PreTrainedModel:

@@ -1,4 +1,4 @@
-"""Tools to use before pretraining: trace one step, and cache a frozen encoder's features."""
+"""Cache the features of a frozen encoder before pretraining, for the command `cache-features`."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import astuple
@@ -7,27 +7,15 @@ from operator import add
 from pathlib import Path
 from typing import get_args
 
-import torch
-
 from midway_hub.jobs.runner import this_process
 from midway_hub.jobs.sharing import may_be_alone, ranks_to_do
 from midway_hub.models.running.devices import choose_device
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data import features
-from midway_hub.training.data.loader import ReplaySettings
 from midway_hub.training.data.sources.videos import find_videos
-from midway_hub.training.report.trace import trace_step
 from midway_hub.training.runs.cached_videos import feature_writer
-from midway_hub.training.runs.pretraining import build_parts, make_trainable
+from midway_hub.training.runs.pretraining import make_trainable
 from midway_hub.training.runs.pretraining_config import RunConfig, make_plan
-
-
-def trace_run(config: RunConfig) -> str:
-    """Run the first micro-batch of a run on the CPU, and return the text of `trace_step` for it."""
-    small_data = config.data.model_copy(update={"workers": 0, "visits_per_step": config.engine.accumulate})
-    parts = build_parts(config.model_copy(update={"data": small_data, "replay": ReplaySettings()}))
-    batch = next(iter(parts.batches.iterate(0, 1)))
-    return trace_step(parts.method, parts.batches.finish(batch, torch.device("cpu")))
 
 
 class FeatureCache:
