@@ -88,12 +88,14 @@ class Checkpoint:
         network: The loaded network.
         heads: Tensors of the pretraining heads, by their names in the method's network; empty if there are none.
         identity: Source and commit of the weights, the SHA-256 of all tensor names and values, and that of each file.
+        why_no_dynamics: Why the run has dropped the network's dynamics; None if it has not.
     """
 
     name: str
     network: MidwayNetwork | ConvNetwork
     heads: dict[str, Tensor]
     identity: dict[str, Any]
+    why_no_dynamics: str | None = None
 
 
 @dataclass(frozen=True)
@@ -158,7 +160,8 @@ def warm_start(
         # Build the method with the checkpoint's architecture, and load the weights
         checkpoint = open_checkpoint(config.start, local_files_only=local_files_only)
         if isinstance(checkpoint.network, MidwayNetwork):
-            _adapt_to_method(checkpoint.network, config)
+            reason = _adapt_to_method(checkpoint.network, config)
+            checkpoint = dataclasses.replace(checkpoint, why_no_dynamics=reason)
         architecture = architecture_from(checkpoint, config)
         method = make(architecture)
         match = load_weights(method, checkpoint, config.start)
@@ -237,8 +240,11 @@ def open_checkpoint(start: ContinuedSettings, *, local_files_only: bool = False)
     return Checkpoint(name=name, network=network, heads=heads, identity=identity)
 
 
-def _adapt_to_method(network: MidwayNetwork, config: RunConfig) -> None:
+def _adapt_to_method(network: MidwayNetwork, config: RunConfig) -> str | None:
     """Make an encoder that is or was trained the network's own, and drop dynamics that cannot be trained; in place.
+
+    Returns:
+        Why the dynamics were dropped, or None.
 
     Raises:
         ConfigError: The network has a finetuned model of another library, which a method would load as published.
@@ -261,6 +267,8 @@ def _adapt_to_method(network: MidwayNetwork, config: RunConfig) -> None:
         paper = MidwayConfig()
         own.update({"dynamics": False, "encoder_mlp_ratio": own.encoder_mlp_ratio or own.mlp_ratio})
         own.update({name: getattr(paper, name) for name in (*DYNAMICS, "predictor", "mlp_ratio")})
+        return reason
+    return None
 
 
 def _reason_to_drop_dynamics(stored: MidwayConfig, config: RunConfig) -> str | None:
@@ -309,12 +317,7 @@ def architecture_from(checkpoint: Checkpoint, config: RunConfig) -> dict[str, An
     overrides = {name: value for name, value in config.model.items() if name != "encoder"}
     for name, value in overrides.items():
         if name not in overridable and value != stored.get(name):
-            actual = f"has {stored[name]}" if name in stored else "has none"
-            hint = ", or train new dynamics with start.dynamics=reinitialised" if name in DYNAMICS else ""
-            raise ConfigError(
-                f"model.{name} is {value}, but start.weights={checkpoint.name} {actual}; remove the key to use the "
-                f"checkpoint's architecture{hint}"
-            )
+            raise ConfigError(f"model.{name} is {value}, but {_explain_conflict(name, stored, checkpoint)}")
 
     # Let the method adapt and check the result
     architecture = method.fitted({**stored, **overrides}, checkpoint.name)
@@ -325,6 +328,21 @@ def architecture_from(checkpoint: Checkpoint, config: RunConfig) -> dict[str, An
             f"method {method.name} cannot continue from start.weights={checkpoint.name}: {error}"
         ) from error
     return architecture
+
+
+def _explain_conflict(key: str, stored: Mapping[str, Any], checkpoint: Checkpoint) -> str:
+    """Say why a key of `model` cannot be set beside a checkpoint, of whose architecture the run takes `stored`."""
+    start = f"start.weights={checkpoint.name}"
+    if key in stored:
+        hint = ", or train new dynamics with start.dynamics=reinitialised" if key in DYNAMICS else ""
+        return f"{start} has {stored[key]}; remove the key to use the checkpoint's architecture{hint}"
+    if key == "predictor":
+        return (
+            f"a run with {start} cannot choose its predictor: it trains attention dynamics, and cannot continue "
+            "warping dynamics; remove the key, or train new warping dynamics with model.encoder in place of "
+            "start.weights"
+        )
+    return f"a run with {start} cannot set that key; remove it"
 
 
 def _frozen_encoder_keywords(checkpoint: Checkpoint, config: RunConfig) -> dict[str, Any]:
@@ -502,6 +520,8 @@ def _reason_not_to_load(
     Raises:
         ConfigError: The checkpoint has all of the part's tensors, but one has a different shape.
     """
+    if part == "dynamics" and checkpoint.why_no_dynamics:
+        return checkpoint.why_no_dynamics
     if not pretrained:
         setting = "dynamics" if part == "dynamics" else "heads"
         is_reinitialised = getattr(start, setting) == "reinitialised"

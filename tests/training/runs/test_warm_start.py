@@ -111,6 +111,21 @@ def test_backbone_methods_load_convolutional_encoder(name, tmp_path):
 
 
 @pytest.mark.whole
+@pytest.mark.parametrize(
+    ("override", "message"),
+    [
+        ("model.predictor=subpatch_warp", "cannot continue warping dynamics.*model.encoder"),
+        ("model.predictor=attention", "cannot choose its predictor"),
+        ("model.timm=resnet18", "cannot set that key"),
+    ],
+)
+def test_refused_key_is_not_called_missing(override, message):
+    with pytest.raises(ConfigError, match=rf"{override.replace('=', ' is ')}.*midway_pico.*{message}") as caught:
+        method_of(smoke(PICO, override))
+    assert "has none" not in str(caught.value)
+
+
+@pytest.mark.whole
 def test_checkpoint_architecture_overrides_recipe_not_user():
     assert smoke().model["embed_dim"] == 48
     assert smoke(PICO).model == {}
@@ -318,6 +333,18 @@ def test_midway_trains_a_published_encoder(weights):
     output = network({"globals": views, "locals": torch.randn(1, 2, 3, 32, 32), "dense": views[:, :2]})
     sum(output.losses.values()).backward()
     assert network.model.student.pos_embed.grad.any()
+
+
+@pytest.mark.whole
+def test_warping_dynamics_are_not_continued():
+    default = "start.weights=midway_dinov2_v3"
+    with pytest.raises(ConfigError, match=r"cannot continue from start\.weights=midway_dinov2_v3"):
+        method_of(load_config("continue_dino", [default, "data.path=videos"]))
+
+    config = load_config("continue_small", [default, "data.path=videos"])
+    _, start = make_trainable(config, make_plan(config, items=1, world_size=1))
+    summary = {line.name: line.value for line in start.told}
+    assert summary["weights of the dynamics"].endswith("start from scratch: method midway cannot train its dynamics")
 
 
 @pytest.mark.slow
