@@ -24,7 +24,7 @@ from midway_hub._utils.files.backups import Backup
 from midway_hub._utils.files.changes import flatten
 from midway_hub._utils.files.deletion import delete_files
 from midway_hub._utils.files.json import read_json, write_json
-from midway_hub._utils.files.shared_paths import with_relative_paths
+from midway_hub._utils.files.redaction import with_relative_paths
 from midway_hub.media.labels import IGNORE
 from midway_hub.training.configuration.text import read_yaml
 

@@ -14,7 +14,7 @@ from PIL import Image
 import midway_hub as mh
 from midway_hub._utils.files.atomic import no_empty_folder, whole_file, write_text
 from midway_hub._utils.files.backups import Backup
-from midway_hub._utils.files.shared_paths import with_relative_paths
+from midway_hub._utils.files.shared_paths import stored_name
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.threads import OrderedPool
 from midway_hub._utils.warnings import log_warnings_once
@@ -121,8 +121,8 @@ def run_demo(
 
 def _setup(model: str, video: Path | None) -> str:
     """Return the lines of Python that the examples start from. Their paths are relative to the working directory."""
-    model = with_relative_paths(model, Path())
-    clip = "mh.sample_clip()" if video is None else repr(with_relative_paths(str(video), Path()))
+    model = stored_name(model, Path())
+    clip = "mh.sample_clip()" if video is None else repr(stored_name(str(video), Path()))
     return f"import midway_hub as mh\nclip, net = {clip}, mh.MidwayNetwork.from_pretrained({str(model)!r})"
 
 

@@ -9,7 +9,7 @@ import numpy as np
 from PIL import Image, ImageDraw
 
 import midway_hub as mh
-from midway_hub._utils.files.shared_paths import without_folders
+from midway_hub._utils.files.shared_paths import shown_name
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.app import capabilities, excerpts, figures
 from midway_hub.app.clips import Clip
@@ -122,7 +122,7 @@ def write_overview(predictions: Predictions, folder: Path, *, model: str) -> tup
         columns["Point tracks"] = _track_panels(predictions.tracks, frames, size, width)
 
     rows = [strip([*zip(columns, panels, strict=True)], width=width) for panels in zip(*columns.values(), strict=True)]
-    footer = _legend([(f"Model: {without_folders(model)}", None)], rows[0].width)
+    footer = _legend([(f"Model: {shown_name(model)}", None)], rows[0].width)
     images = [np.asarray(stacked([row, footer], gap=0)) for row in rows]
 
     times = predictions.clip.times

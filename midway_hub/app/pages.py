@@ -1,13 +1,13 @@
 """Static HTML pages without scripts and external files; text is escaped, only `Markup` is inserted as it is."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
-from markupsafe import Markup
+from markupsafe import Markup, escape
 
-from midway_hub._utils.files.shared_paths import without_folders
+from midway_hub._utils.files.redaction import without_folders
 
 TEMPLATES = Path(__file__).parent
 
@@ -38,9 +38,9 @@ def render(file: str, **values: Any) -> str:
     return JINJA.get_template(file).render(values)
 
 
-def table(header: Sequence[str], rows: Iterable[Sequence[Any]]) -> Markup:
-    """Render a table whose first column names the rows; empty without rows."""
-    cells = [[_text(value) for value in row] for row in rows]
+def table(header: Sequence[str], rows: Iterable[Sequence[Any]], class_names: Collection[str] = ()) -> Markup:
+    """Render a table whose first column names the rows; empty without rows. No class name is taken for a path."""
+    cells = [[escape(without_folders(_text(value), keep=class_names)) for value in row] for row in rows]
     return Markup(JINJA.from_string(_TABLE).render(header=header, rows=cells)) if cells else Markup()
 
 

@@ -12,7 +12,7 @@ import torch
 from torch.export import Dim, ExportedProgram
 
 from midway_hub._utils.files.atomic import publish, whole_file
-from midway_hub._utils.files.shared_paths import without_folders
+from midway_hub._utils.files.shared_paths import shown_name
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.telemetry import disable_telemetry
 from midway_hub.export.parts import PartOfNetwork
@@ -125,7 +125,7 @@ def describe(module: PartOfNetwork, size: tuple[int, int] | None, source: str = 
     resizes = part == "segmentation" and size is None
     return About(
         part=part,
-        source=without_folders(source),
+        source=shown_name(source),
         frames=module.frames,
         outputs=module.names,
         multiple=1 if size is not None and (part == "flow" or any(side % patch for side in size)) else patch,

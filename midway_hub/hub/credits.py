@@ -15,7 +15,7 @@ from huggingface_hub import metadata_load
 from yaml import YAMLError
 
 from midway_hub._utils.files.json import write_json
-from midway_hub._utils.files.shared_paths import without_folders
+from midway_hub._utils.files.shared_paths import shown_name
 from midway_hub.hub.cache import read_note
 from midway_hub.hub.errors import WeightsError
 from midway_hub.hub.repository import Repository
@@ -52,7 +52,7 @@ ENCODER_ORIGINS = {
 
 def encoder_origin(source: str) -> Origin:
     """Return the origin of an external encoder such as `timm:NAME`; of most, only the name is known."""
-    return ENCODER_ORIGINS.get(ENCODERS.get(source, source), Origin(without_folders(source)))
+    return ENCODER_ORIGINS.get(ENCODERS.get(source, source), Origin(shown_name(source)))
 
 
 def find_origins(name_or_path: str | os.PathLike[str], *, revision: str | None = None) -> tuple[Origin, ...]:

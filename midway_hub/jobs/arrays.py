@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import torch
 
-from midway_hub._utils.files.shared_paths import with_relative_paths
+from midway_hub._utils.files.shared_paths import stored_name
 from midway_hub._utils.version import __version__
 from midway_hub.inference.core.array_files import FileFormat, Spool
 from midway_hub.inference.core.stored_models import name_to_store
@@ -79,13 +79,14 @@ class ArrayJob(FileJob):
 
     def _metadata(self, task: FileTask, frames: Frames) -> dict[str, str]:
         loaded = self._settings.net.load_report
-        source = "built in memory" if loaded is None else loaded.source
-        if loaded is not None and loaded.is_local:
-            source = f"{loaded.kind} {name_to_store(self._settings.net)}"
+        model = "built in memory"
+        if loaded is not None:
+            name = stored_name(str(name_to_store(self._settings.net)), task.output.parent)
+            model = f"{loaded.kind} {name}"
         size = frames.frame_size
         return self.metadata(
             task,
-            model=with_relative_paths(source, task.output.parent),
+            model=model,
             weights_sha256={} if loaded is None else dict(loaded.sha256),
             source_name=[*map(own_name, task.source.paths)],
             reader=frames.clip.reader,

@@ -15,7 +15,7 @@ from torch import Tensor
 from midway_hub._utils.files.atomic import no_empty_folder
 from midway_hub._utils.files.hashes import hashed_name
 from midway_hub._utils.files.json import read_json
-from midway_hub._utils.files.shared_paths import located, stored_path, with_relative_paths
+from midway_hub._utils.files.shared_paths import located, stored_name, stored_path
 from midway_hub.batching import Marked
 from midway_hub.inference.actions.descriptor import DESCRIPTOR, FrameDescriptor, frame_features
 from midway_hub.inference.core.stored_models import name_to_store, object_at
@@ -91,8 +91,9 @@ def build_index(
     videos = {name: path for name, path in paths.items() if name in paths_by_name or path.exists()}
     loaded = net.load_report
     label = model or (str(loaded.directory) if loaded else "")
-    about = {"model": with_relative_paths(model or name_to_store(net) or "", folder), "request": record["request"]}
-    write = partial(_write_table, videos=with_relative_paths(record["sources"], folder), about=about)
+    about = {"model": stored_name(model or name_to_store(net) or "", folder), "request": record["request"]}
+    stored_videos = {name: stored_name(path, folder) for name, path in record["sources"].items()}
+    write = partial(_write_table, videos=stored_videos, about=about)
     indexed = [Source((path,), name, "video") for name, path in videos.items()]
     result.table = merge_outputs(folder / TABLE, parts, result, sources=indexed, write=write, label=label)
     return result

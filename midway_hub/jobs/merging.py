@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from midway_hub._utils.files.atomic import whole_file, write_text
-from midway_hub._utils.files.shared_paths import without_folders
+from midway_hub._utils.files.redaction import without_folders
 from midway_hub._utils.messages import some_of
 from midway_hub.jobs.arrays import ArrayJob
 from midway_hub.jobs.job import JobResult

@@ -10,7 +10,7 @@ from typing import Any
 from midway_hub._utils.files.changes import changes, differences
 from midway_hub._utils.files.json import need_keys, write_json
 from midway_hub._utils.files.reuse import claim
-from midway_hub._utils.files.shared_paths import with_relative_paths
+from midway_hub._utils.files.shared_paths import stored_name
 from midway_hub.hub.cache import read_note
 from midway_hub.inference.core.stored_models import MODEL
 from midway_hub.migrations.segmentation_folders import upgrade_request
@@ -43,7 +43,7 @@ def claim_folder(file: Path, request: Mapping[str, Any], model: str | None, *, o
     """
     record = {"format": FORMAT, "request": request, **more}
     if model is not None:
-        record[MODEL] = with_relative_paths(model, file.parent)
+        record[MODEL] = stored_name(model, file.parent)
     if overwrite:
         write_json(file, record)
     else:

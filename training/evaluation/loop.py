@@ -20,8 +20,8 @@ from midway_hub._utils.files.backups import Backup
 from midway_hub._utils.files.hashes import HASH_DIGITS
 from midway_hub._utils.files.json import damaged, need_keys, write_json
 from midway_hub._utils.files.names import name_with_suffix
+from midway_hub._utils.files.redaction import with_relative_paths
 from midway_hub._utils.files.reuse import IDENTITY, claim, settings_changes
-from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub._utils.messages import some_of
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.checkpoints.verify import describe_network
@@ -313,7 +313,7 @@ class EvaluationRecord:
     Args:
         folder: Created if it does not exist. With None, results are only kept in memory.
         file_name: Name of the JSONL file, such as `per_pair.jsonl`.
-        protocol: Settings that all results in the folder share: task, data, version.
+        protocol: Settings that all results in the folder share: task, data, version, and any names of `classes`.
         methods: Settings by method name. A later run may add other methods to the folder.
         files: A hash of the files of each item to evaluate, by index.
         indices: The items to evaluate.
@@ -336,8 +336,9 @@ class EvaluationRecord:
         self.folder = folder
         self.protocol = plain(protocol)
         self.methods = plain(methods)
+        self._class_names = self.protocol.get("classes", ())
         if folder is not None:
-            self.protocol = with_relative_paths(self.protocol, folder)
+            self.protocol = with_relative_paths(self.protocol, folder, keep=self._class_names)
             self.methods = {name: with_relative_paths(settings, folder) for name, settings in self.methods.items()}
         self._lines_file = None if folder is None else folder / file_name
         self._lines: dict[tuple[str, int], dict[str, Any]] = {}
@@ -368,7 +369,7 @@ class EvaluationRecord:
         """Write results.json atomically, including the protocol and the package versions."""
         if self.folder is not None:
             document = {"protocol": self.protocol, "versions": versions(), **results}
-            write_json(self.folder / RESULTS, with_relative_paths(plain(document), self.folder))
+            write_json(self.folder / RESULTS, with_relative_paths(plain(document), self.folder, keep=self._class_names))
 
     def _claim(self, file: Path, files: Mapping[int, str]) -> None:
         evaluated = {index for _, index in self._lines}
@@ -413,6 +414,7 @@ def _configuration_changes(file: Path, stored: dict[str, Any], request: dict[str
     common = [name for name in request["measured"] if name in stored["measured"]]
     previous = {"protocol": stored["protocol"], **{name: stored["measured"][name] for name in common}}
     current = {"protocol": request["protocol"], **{name: request["measured"][name] for name in common}}
+    # Both sides are converted alike, so it does not matter whether a folder stored a value as a path.
     previous, current = with_relative_paths([previous, current], file.parent)
     return settings_changes(comparable(upgrade_evaluation(previous, current)), comparable(current))
 

@@ -9,7 +9,7 @@ from typing import Any
 from midway_hub import MidwayNetwork
 from midway_hub._utils.files.atomic import need_empty, no_empty_folder
 from midway_hub._utils.files.json import write_json
-from midway_hub._utils.files.shared_paths import without_folders
+from midway_hub._utils.files.redaction import without_folders
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.training.evaluation.audit import measure
 from midway_hub.training.evaluation.audit.figures import draw_level

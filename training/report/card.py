@@ -11,7 +11,7 @@ from typing import Any
 
 from midway_hub._utils.files.changes import differences, flatten
 from midway_hub._utils.files.json import load_json
-from midway_hub._utils.files.shared_paths import without_folders
+from midway_hub._utils.files.redaction import without_folders
 from midway_hub.hub.credits import merged, read_credits
 from midway_hub.models.storage.cards import CARD, card_header, credit_lines, encoder_note
 from midway_hub.models.storage.markdown import markdown_block, markdown_code, markdown_table, markdown_text
@@ -261,12 +261,12 @@ def reproduction_command(record: RunRecord, load: LoadRecipe | None = None) -> s
     settings = flatten(record.config)
     overridable = settings.keys() - {"recipe", "description"}
     changed = [key for key in differences(recipe_config, record.config) if key in overridable]
-    overrides = [f"{key}={_format_override(key, settings[key])}" for key in changed]
+    overrides = [f"{key}={_format_override(key, settings[key], record.class_names)}" for key in changed]
     return shlex.join([*command, record.recipe, *overrides])
 
 
-def _format_override(key: str, value: Any) -> str:
+def _format_override(key: str, value: Any, class_names: set[str]) -> str:
     if not isinstance(value, str):
-        return json.dumps(without_folders(value))
+        return json.dumps(without_folders(value, keep=class_names))
     is_path = key.endswith(("path", "images", "labels", "root")) or ".roots." in key
     return "PATH" if is_path else without_folders(value)

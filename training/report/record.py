@@ -7,7 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from midway_hub._utils.files.shared_paths import without_folders
+from midway_hub._utils.files.changes import flatten
+from midway_hub._utils.files.redaction import without_folders
+from midway_hub._utils.files.shared_paths import shown_name
 from midway_hub.hub.credits import Origin, parse_origins
 from midway_hub.training.configuration.text import parse_yaml
 from midway_hub.training.migrations import upgrade_run
@@ -77,7 +79,14 @@ class RunRecord:
 
     @property
     def recipe(self) -> str:
-        return without_folders(self.config.get("recipe") or "config.yaml")
+        return shown_name(self.config.get("recipe") or "config.yaml")
+
+    @property
+    def class_names(self) -> set[str]:
+        """The names in all lists of classes that the run's settings and the fingerprint of its data contain."""
+        values = flatten({"config": self.config, "data": self.data})
+        lists = [value for key, value in values.items() if key.endswith("classes") and isinstance(value, list)]
+        return {str(name) for names in lists for name in names}
 
     @property
     def versions(self) -> dict[str, str | None]:

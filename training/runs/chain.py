@@ -16,7 +16,7 @@ from pydantic import Field
 from midway_hub._utils.files.atomic import need_empty
 from midway_hub._utils.files.json import write_json
 from midway_hub._utils.files.reuse import IDENTITY, claim
-from midway_hub._utils.files.shared_paths import without_folders
+from midway_hub._utils.files.shared_paths import shown_name
 from midway_hub.checkpoints.verify import save_golden
 from midway_hub.media.identity import files_identity
 from midway_hub.models.config import MidwayConfig
@@ -37,7 +37,7 @@ from midway_hub.training.report.record import read_run
 from midway_hub.training.report.results import add_to_card
 from midway_hub.training.runs.benchmarks import OTHER_IMAGES
 from midway_hub.training.runs.chain_config import CLIPS, FINAL, Chain, Stage, read_chain
-from midway_hub.training.runs.chain_overrides import StageKeys, distribute
+from midway_hub.training.runs.chain_overrides import StageKeys, distribute, shown_override
 from midway_hub.training.runs.chain_results import ChainResults
 from midway_hub.training.runs.initial_weights import START, are_replaced
 from midway_hub.training.runs.pretraining import Pretraining
@@ -184,7 +184,7 @@ def reproduce(
     if not is_first:
         return None
     if not (out / FINAL).exists():
-        command = command or command_line(without_folders(chain.recipe), scale, [*map(without_folders, overrides)])
+        command = command or command_line(shown_name(chain.recipe), scale, [*map(shown_override, overrides)])
         _export(chain, out, folders, paths, name=name or Path(chain.recipe).stem, command=command)
     if any(stage.benchmarks for stage in chain.stages):
         add_to_card(out / FINAL, results.results())
@@ -437,7 +437,7 @@ def _card_facts(chain: Chain, folders: Mapping[str, StageFolder], paths: Mapping
             stages.append(StageFacts(stage.name, stage.recipe, folder.config.description, "", None))
         elif isinstance(folder, TrainingStage):
             config = folder.training.config
-            start = f"stage {stage.start}" if stage.start else without_folders(config.start.weights or "random weights")
+            start = f"stage {stage.start}" if stage.start else shown_name(config.start.weights or "random weights")
             stages.append(StageFacts(stage.name, stage.recipe, config.description, start, read_run(folder.folder)))
-    inputs = [(name, without_folders(str(path)), chain.inputs[name].description) for name, path in paths.items()]
-    return ChainFacts(without_folders(chain.recipe), chain.description, stages, inputs, chain.notes)
+    inputs = [(name, shown_name(str(path)), chain.inputs[name].description) for name, path in paths.items()]
+    return ChainFacts(shown_name(chain.recipe), chain.description, stages, inputs, chain.notes)

@@ -1,8 +1,9 @@
-"""Which stages of a chain an override applies to."""
+"""Which stages of a chain an override applies to, and how a card shows it."""
 
 from collections.abc import Container, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, get_args, get_origin
 
+from midway_hub._utils.files.redaction import without_folders
 from midway_hub.training.configuration.settings import Settings, is_section, type_at, union_members
 
 
@@ -20,6 +21,13 @@ class StageKeys(NamedTuple):
     recipe: Mapping[str, Any]
     trains: bool
     data_keys: Container[str]
+
+
+def shown_override(override: str) -> str:
+    """Return `key=value` without the folders of its absolute paths. A list of classes has names, and no paths."""
+    key, _, value = override.partition("=")
+    is_class_list = key.endswith("classes") and value.startswith("[")
+    return override if is_class_list else without_folders(override)
 
 
 def distribute(overrides: Sequence[str], stages: Mapping[str, StageKeys]) -> dict[str, list[str]]:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from midway_hub._utils.files.changes import differences
-from midway_hub._utils.files.shared_paths import without_folders
+from midway_hub._utils.files.shared_paths import shown_name
 from midway_hub._utils.messages import some_of
 from midway_hub.training.configuration.text import dump_inline_yaml
 from midway_hub.training.engine.protocol import DATA_SIZE
@@ -17,6 +17,7 @@ from midway_hub.training.report.record import read_run
 from midway_hub.training.report.results import Results, Score, add_to_card, write_results
 from midway_hub.training.runs.benchmarks import Evaluation
 from midway_hub.training.runs.chain_config import Chain, Stage
+from midway_hub.training.runs.chain_overrides import shown_override
 from midway_hub.training.runs.finetuning import Finetuning
 from midway_hub.training.runs.held_out import find_learned
 from midway_hub.training.runs.stages import StageFolder, TrainingStage
@@ -115,7 +116,7 @@ class ChainResults:
                     )
                     for metric, value in values.items()
                 ]
-        return Results(without_folders(self._chain.recipe), self._chain.paper, scores)
+        return Results(shown_name(self._chain.recipe), self._chain.paper, scores)
 
     def _training_differences(self, stage: Stage) -> list[str]:
         """Describe how a stage, and those that it starts from, differ from the full chain."""
@@ -163,7 +164,7 @@ def _changed_settings(stage: Stage, folder: TrainingStage) -> list[str]:
     neutral: tuple[str, ...] = (*MAY_CHANGE, *ROUNDING_KEYS, *run.may_change, *inputs)
     neutral += ("start.weights",) if stage.start else NEUTRAL_KEYS
     return [
-        f"{key}={without_folders(dump_inline_yaml(value))}"
+        shown_override(f"{key}={dump_inline_yaml(value)}")
         for key, (_, value) in differences(recipe.to_dict(), run.values()).items()
         if _affects_weights(key, neutral)
     ]

@@ -11,7 +11,7 @@ from midway_hub import MidwayConfig
 from midway_hub._utils.files.hashes import hash_file
 from midway_hub._utils.files.json import write_json
 from midway_hub._utils.files.reuse import IDENTITY, claim
-from midway_hub._utils.files.shared_paths import without_folders
+from midway_hub._utils.files.shared_paths import shown_name
 from midway_hub.hub.cache import read_note
 from midway_hub.hub.completed import TRIAL
 from midway_hub.hub.weight_files import CONVERSION, is_pickle
@@ -24,6 +24,7 @@ from midway_hub.training import migrations
 from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.runs.chain import reproduce
 from midway_hub.training.runs.chain_config import Stage, read_chain
+from midway_hub.training.runs.chain_overrides import shown_override
 
 CONVERTED = "converted"  # subfolder for the conversion of a .pth file
 SOURCE = "source.json"  # checksums of the weights that the folder was started with
@@ -95,7 +96,7 @@ class Completion:
     def run(self, data: Path, progress: Callable[[Stage, str], None]) -> Path | None:
         """Train and export, or resume; `data` is the output of `prepare-data`. See `reproduce` for the rest."""
         inputs = [f"{key}={data / str(entry.prepared)}" for key, entry in self.chain.inputs.items()]
-        arguments = map(without_folders, [self._checkpoint, *self._overrides])
+        arguments = [shown_name(self._checkpoint), *map(shown_override, self._overrides)]
         export = reproduce(
             self.chain,
             self._out,
@@ -105,7 +106,7 @@ class Completion:
             command=shlex.join(["python", "-m", "midway_hub.training", "complete", *arguments]),
         )
 
-        changes = [without_folders(override) for override in self._overrides if not override.startswith(NEUTRAL_KEYS)]
+        changes = [shown_override(override) for override in self._overrides if not override.startswith(NEUTRAL_KEYS)]
         if export is not None and self.name is not None:
             if changes:
                 write_json(export / TRIAL, {"overrides": changes})

@@ -4,18 +4,18 @@ A path that is needed again is stored relative to the file. Of any other, only t
 
 So the paths in `curated.txt`, in the .csv of `classify` and in an evaluation's `results.json` are relative to that
 file. Tracks, reports, exports and model cards show only the last part of an absolute path.
+
+These functions take one name or path. `redaction.py` is for texts in which the caller cannot know where a path is.
 """
 
 import os
 import re
-from collections.abc import Callable, Mapping
-from pathlib import Path
-from typing import Any
+from pathlib import Path, PureWindowsPath
 
-# The folders of an absolute path, at the start of a text or after a separator, as in `directory /home/me/net`
-_ROOT = r"(?<![^\s:=,'\"(\[])(?:~?/(?!/)|[A-Za-z]:[\\/]|\\\\)"
-_FOLDERS = re.compile(rf"{_ROOT}(?:[^\s,'\"/\\]+[/\\])+(?=[^\s,'\"])")
-_START = re.compile(_ROOT)
+ROOT = r"(?:~?/(?!/)|[A-Za-z]:[\\/]|\\\\)"  # how an absolute path begins, on any system
+
+# An absolute path, alone or after the library that loads it, as in `timm:local-dir:/home/me/net`
+_ABSOLUTE = re.compile(rf"(?P<library>(?:[\w-]{{2,}}:)*)(?P<path>{ROOT}.*)", re.DOTALL)
 
 
 def stored_path(path: str | os.PathLike[str], folder: Path) -> str:
@@ -42,44 +42,18 @@ def located(stored: str, folder: Path) -> str:
     return str(Path(stored).expanduser().resolve()) if stored.startswith("~/") else stored
 
 
-def with_relative_paths(data: Any, folder: Path) -> Any:
-    """Apply `stored_path` to the absolute path that a text ends in; in JSON data, to all texts."""
-
-    def convert(text: str) -> str:
-        start = _START.search(text)
-        if start is None:
-            return text
-        path = Path(os.path.expanduser(text[start.start() :]))  # noqa: PTH111
-        is_path = path.is_absolute() and (os.path.exists(path) or _FOLDERS.match(text, start.start()))  # noqa: PTH110
-        return text[: start.start()] + stored_path(path, folder) if is_path else text
-
-    return _map_texts(data, convert)
+def stored_name(name: str, folder: Path) -> str:
+    """Return the name of a model or a video for a file in a folder: an absolute path becomes its `stored_path`."""
+    absolute = _ABSOLUTE.fullmatch(name)
+    if absolute is None:
+        return name
+    path = Path(os.path.expanduser(absolute["path"]))  # noqa: PTH111  # `Path.expanduser` fails without a home
+    return absolute["library"] + stored_path(path, folder) if path.is_absolute() else name
 
 
-def without_folders(data: Any) -> Any:
-    """Shorten the absolute paths in a text to `PATH/NAME`; in JSON data, in all texts."""
-    return _map_texts(data, _hide_folders)
-
-
-def _hide_folders(text: str) -> str:
-    start = _START.search(text)
-    if start is None:
-        return text
-    begin = start.start()
-
-    # Only the disk can tell whether a space or a comma belongs to a folder's name.
-    ends = [begin + found.end() for found in re.finditer(r"(?<=[^/\\:])[/\\](?=\S)", text[begin:])]
-    existing = [end for end in ends if os.path.isdir(os.path.expanduser(text[begin:end]))]  # noqa: PTH111, PTH112
-    plain = _FOLDERS.match(text, begin)
-    end = max([*existing, plain.end() if plain else 0])
-    if not end:
-        return text[: start.end()] + _hide_folders(text[start.end() :])
-    return f"{text[:begin]}PATH/{_hide_folders(text[end:])}"
-
-
-def _map_texts(data: Any, convert: Callable[[str], str]) -> Any:
-    if isinstance(data, Mapping):
-        return {_map_texts(key, convert): _map_texts(value, convert) for key, value in data.items()}
-    if isinstance(data, list | tuple):
-        return [_map_texts(value, convert) for value in data]
-    return convert(data) if isinstance(data, str) else data
+def shown_name(name: str) -> str:
+    """Return the name of a model, a recipe or a video for display: an absolute path becomes `PATH/NAME`."""
+    absolute = _ABSOLUTE.fullmatch(name)
+    if absolute is None:
+        return name
+    return f"{absolute['library']}PATH/{PureWindowsPath(absolute['path']).name}"  # reads the paths of both systems

@@ -15,7 +15,7 @@ from scipy.special import expit, softmax
 
 from midway_hub._utils.files.atomic import need_folder, whole_file
 from midway_hub._utils.files.json import load_json
-from midway_hub._utils.files.shared_paths import with_relative_paths
+from midway_hub._utils.files.shared_paths import stored_name
 from midway_hub._utils.memory import TooLargeError
 from midway_hub._utils.urls import redact_urls
 from midway_hub.hub.weight_files import CONFIG, read_object
@@ -145,7 +145,7 @@ class ClipClassifier:
     def save(self, path: str | os.PathLike[str]) -> Path:
         """Write it as a .safetensors file, and return the path; the errors are those of `check_path`."""
         file = self.check_path(path)
-        fields = asdict(self) | {"model": with_relative_paths(self.model, file.parent)}
+        fields: dict[str, Any] = asdict(self) | {"model": stored_name(self.model, file.parent)}
         arrays = {name: np.ascontiguousarray(array) for name, array in fields.pop("fit").items()}
         with whole_file(file) as partial:
             partial.write_bytes(save(arrays, {DESCRIPTOR: json.dumps(fields)}))

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
-from midway_hub._utils.files.shared_paths import with_relative_paths
+from midway_hub._utils.files.shared_paths import stored_name
 from midway_hub.inference.actions.classifier import ClipClassifier
 from midway_hub.inference.actions.drawing import draw_caption, draw_probabilities
 from midway_hub.inference.core.file_guards import clip_files
@@ -111,7 +111,7 @@ class ClassificationResult:
             columns = ("file", "start", "end", "label")
             rows = self.rows()
             for row in rows:
-                row["file"] = with_relative_paths(row["file"], out.parent)
+                row["file"] = stored_name(row["file"], out.parent)
                 row["label"] = LABEL_SEPARATOR.join(labels_in(row))
             cells = ([*map(row.get, columns), *row["probabilities"].values()] for row in rows)
             write_csv(out, [*columns, *(f"p({name})" for name in self.classifier.names)], cells)

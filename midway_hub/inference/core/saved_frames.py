@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
-from midway_hub._utils.files.shared_paths import without_folders
+from midway_hub._utils.files.shared_paths import shown_name
 from midway_hub.media.clip import Clip, Frame
 from midway_hub.media.video import VideoError
 from midway_hub.media.video.depth import evenly_spaced
@@ -24,7 +24,7 @@ THUMBNAIL_SIDE = 8  # pixels
 
 def header_array(model: str, **entries: Any) -> dict[str, np.ndarray]:
     """Return the `HEADER` of an .npz by its name, given JSON values."""
-    header = {"format": 1, "model": without_folders(model), **entries}
+    header = {"format": 1, "model": shown_name(model), **entries}
     return {HEADER: np.frombuffer(json.dumps(header).encode(), np.uint8)}
 
 

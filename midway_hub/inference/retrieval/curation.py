@@ -14,7 +14,7 @@ from torch import Tensor
 from midway_hub._utils.files.atomic import whole_file
 from midway_hub._utils.files.hashes import file_crc
 from midway_hub._utils.files.names import name_with_suffix
-from midway_hub._utils.files.shared_paths import with_relative_paths
+from midway_hub._utils.files.shared_paths import stored_name
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.inference.retrieval.index import STILL, MomentIndex
 from midway_hub.media.video import open_video
@@ -151,7 +151,7 @@ def write_list(videos: list[str], path: Path) -> None:
         raise ValueError(f"the video list must be a .txt file, got {path}")
     if broken := [video for video in videos if "\n" in video or "\r" in video]:
         raise ValueError(f"{broken[0]!r} has a line break in its name and cannot be written to a list; rename it")
-    lines = with_relative_paths(videos, path.parent)
+    lines = [stored_name(video, path.parent) for video in videos]
     with whole_file(path) as partial:
         partial.write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
 

@@ -8,7 +8,7 @@ from safetensors.torch import save_file
 
 from midway_hub._utils.files.atomic import whole_file
 from midway_hub._utils.files.json import write_json
-from midway_hub._utils.files.shared_paths import without_folders
+from midway_hub._utils.files.shared_paths import shown_name
 from midway_hub.hub.credits import merged, origins_of, write_credits
 from midway_hub.hub.sources import Resolved
 from midway_hub.hub.weight_files import (
@@ -86,7 +86,7 @@ def write_head(net: Any, task: str, directory: Path) -> None:
     config = {
         "model_type": HEAD_TYPE,
         # A head is shared, and a path would mean nothing on another machine.
-        "model": auxiliary_of(net).full_model if report is None or report.is_local else without_folders(report.name),
+        "model": auxiliary_of(net).full_model if report is None or report.is_local else shown_name(report.name),
         f"{task}_head": settings,
         "head_normalisation": {task: trunk.head_normalisation(task).to_dict()},
         "reads": trunk.signature(task, head.config.requires),

@@ -11,7 +11,7 @@ import numpy as np
 from midway_hub._utils.files.arrays import save_npz
 from midway_hub._utils.files.atomic import refuse_irregular, write_text
 from midway_hub._utils.files.json import load_json
-from midway_hub._utils.files.shared_paths import without_folders
+from midway_hub._utils.files.shared_paths import shown_name
 from midway_hub._utils.messages import shown
 from midway_hub.media.csv_numbers import read_table
 from midway_hub.media.tables import write_csv
@@ -19,6 +19,7 @@ from midway_hub.models.processing.validation import need_finite
 
 FORMAT = "midway-hub tracks 1"
 COLUMNS = {"positions": np.float32, "confidence": np.float32, "lost": np.bool_}
+NAMES_IN_ABOUT = ("model", "source", "video")  # the entries of `Tracks.about` that may be paths
 CSV_HEADER = ("frame", "time", "point", "x", "y", "visible", "confidence")
 
 
@@ -95,7 +96,10 @@ class Tracks:
         if path.suffix.lower() == ".csv":
             write_csv(path, CSV_HEADER, self._rows())
             return
-        header: dict[str, Any] = {"format": FORMAT, "about": without_folders(self.about)}
+        about = {
+            key: shown_name(value) if key in NAMES_IN_ABOUT and value else value for key, value in self.about.items()
+        }
+        header: dict[str, Any] = {"format": FORMAT, "about": about}
         if path.suffix.lower() == ".json":
             points = [
                 {name: getattr(self, name)[:, point].tolist() for name in COLUMNS}

@@ -11,7 +11,7 @@ from tiny_networks import make_minimal_net
 from training_runs import SHALLOW
 from video_clips import write_clip
 
-from midway_hub._utils.files.shared_paths import located, stored_path, with_relative_paths, without_folders
+from midway_hub._utils.files.shared_paths import located, shown_name, stored_name, stored_path
 
 PRIVATE = "jane doe"
 
@@ -26,22 +26,21 @@ def test_stored_path(tmp_path, monkeypatch):
     assert located("owner/name", home) == "owner/name"
 
 
-def test_with_relative_paths(tmp_path):
+def test_stored_name(tmp_path):
     net = tmp_path / PRIVATE / "net"
-    data = {str(net): [f"directory {net}", "owner/name", "https://host/a/b", "car / bus", 1]}
-    expected = {"../net": ["directory ../net", "owner/name", "https://host/a/b", "car / bus", 1]}
-    assert with_relative_paths(data, tmp_path / PRIVATE / "out") == expected
+    for library in ("", "transformers:", "timm:local-dir:"):
+        assert stored_name(f"{library}{net}", tmp_path / PRIVATE / "out") == f"{library}../net"
 
 
-def test_without_folders(tmp_path):
-    folder = tmp_path / PRIVATE / "my project"
-    folder.mkdir(parents=True)
-    assert without_folders(f"from {folder / 'a'}, {folder / 'b'} and 1/2") == "from PATH/a, PATH/b and 1/2"
-    assert without_folders(["data.path=/gone/jane/a", r"C:\Users\jane\a", "~/b/a"]) == ["data.path=PATH/a"] + 2 * [
-        "PATH/a"
-    ]
-    for text in ("owner/name", "https://host/a/b", "frames / s", "./a/b"):
-        assert without_folders(text) == text
+@pytest.mark.parametrize("library", ["", "transformers:", "timm:local-dir:"])
+@pytest.mark.parametrize("path", ["/gone/jane doe, sr/a", r"C:\Users\jane doe\a", r"\\host\jane\a", "~/b/a"])
+def test_shown_name(library, path):
+    assert shown_name(library + path) == f"{library}PATH/a"
+
+
+@pytest.mark.parametrize("name", ["", "owner/name", "timm:hf-hub:a/b", "https://host/a/b", "./a/b", "in /out/a.mp4"])
+def test_other_names_are_unchanged(tmp_path, name):
+    assert shown_name(name) == stored_name(name, tmp_path) == name
 
 
 @pytest.fixture

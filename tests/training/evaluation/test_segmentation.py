@@ -11,6 +11,7 @@ from evaluation_sets import InMemory, labelled_pictures
 from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayNetwork
+from midway_hub._utils.files.redaction import with_relative_paths
 from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.outputs import SegmentationOutput
 from midway_hub.training.data.segmentation.classes import class_list
@@ -312,3 +313,19 @@ def test_command_reports_class_mismatch(tmp_path):
     code, _, err = command(*WORLDS, "-m", tmp_path / "three")
     assert code == 1
     assert f"the head has 3 classes, but world has {len(WORLD_CLASSES)}" in " ".join(err.split())
+
+
+def test_class_ids_are_not_stored_as_paths(tmp_path):
+    classes = ("/m/01g317", "/m/0k4j car", "house")
+    net = make_net(classes)
+    evaluate_segmentation(net, pictures(classes=classes), out=tmp_path, pictures=0)
+    results = json.loads((tmp_path / "results.json").read_text(encoding="utf-8"))
+    assert results["protocol"]["classes"] == [*results["numbers"]["iou"]] == [*classes]
+
+    # A folder of 0.9 has them as relative paths, and resumes
+    file = tmp_path / "configuration.json"
+    file.write_text(json.dumps(with_relative_paths(json.loads(file.read_text(encoding="utf-8")), tmp_path)))
+    assert "../m/01g317" in file.read_text(encoding="utf-8")
+    data = pictures(classes=classes)
+    evaluate_segmentation(net, data, out=tmp_path, pictures=0)
+    assert data.reads == [0, 0, 0]

@@ -192,6 +192,16 @@ def test_command_hides_folders_in_lists(tmp_path):
     assert "somebody" not in command
 
 
+def test_command_keeps_class_ids(tmp_path):
+    from midway_hub.training.runs.finetuning import SegmentationFinetuning
+
+    overrides = ["data.root=/home/somebody/labels", "data.options.classes=[/m/01g317, /m/0k4j]"]
+    config = SegmentationFinetuning.load("nano/segmentation", overrides).to_dict()
+    command = reproduction_command(read_run(write_run(tmp_path / "run", config=config)), SegmentationFinetuning.load)
+    assert 'data.options.classes=["/m/01g317", "/m/0k4j"]' in shlex.split(command)
+    assert "somebody" not in command
+
+
 def test_command_falls_back_to_run_config(tmp_path):
     record = read_run(write_run(tmp_path / "run", config={**CONFIG, "recipe": "gone.yaml"}))
     assert (

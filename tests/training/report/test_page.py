@@ -236,3 +236,13 @@ def test_broken_image_is_named(tmp_path):
     assert "broken.png" in page
     assert "<img" not in page
     assert str(tmp_path) not in page
+
+
+def test_class_ids_are_not_hidden_as_paths(tmp_path):
+    classes = ["/m/01g317", "/m/0k4j"]
+    config = {**CONFIG, "data": {"root": "/home/jane/labels", "options": {"classes": classes}}}
+    data = {"fingerprint": {"classes": classes}}
+    page = write_report(write_run(tmp_path / "run", config=config, data=data, lines=[])).read_text(encoding="utf-8")
+    assert page.count("<td>/m/01g317, /m/0k4j</td>") == 2
+    assert "<td>PATH/labels</td>" in page
+    assert "jane" not in page
