@@ -84,7 +84,7 @@ def test_an_output_made_otherwise_is_an_error_that_lists_what_differs_before_any
         extract_features(deep_net, videos, tmp_path / "out", layers=[2], **SMALL)
     message = str(caught.value)
     assert "1 of 3 outputs exist" in message
-    differences = message.partition("out/b.mp4.safetensors: ")[2].splitlines()[0].split("; ")
+    differences = message.partition(f"{Path('out/b.mp4.safetensors')}: ")[2].splitlines()[0].split("; ")
     expected = {"every was 2, now 1", "layers was [5], now [2]", "processor.fit was 'patches', now 'resize'"}
     assert expected <= {*differences}
     assert "overwrite=True" in message

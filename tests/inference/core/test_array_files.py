@@ -173,7 +173,7 @@ def test_leftovers_of_a_dead_process_are_removed(tmp_path):
 def test_the_spool_of_a_live_process_is_left_alone(tmp_path):
     command = [sys.executable, "-c", LEAVE, str(tmp_path), "stay"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other, Spool(tmp_path):
-        assert other.stdout.readline() == b"ready\n"
+        assert other.stdout.readline().strip() == b"ready"
         remove_leftovers(tmp_path)
         left = sorted(tmp_path.iterdir())
         other.stdin.close()

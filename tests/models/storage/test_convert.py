@@ -523,7 +523,7 @@ class Trap:
 
 @pytest.mark.parametrize("entry", ["args", "optimizer", "student"])
 def test_code_is_refused_anywhere_in_checkpoint(entry: str, tmp_path: Path) -> None:
-    trap = Trap(f"touch {tmp_path / 'ran'}")
+    trap = Trap(f'echo > "{tmp_path / "ran"}"')
     with pytest.raises(UnsafePickleError, match=r"tries to run (posix|nt)\.system\. Nothing was run"):
         convert(tmp_path, **SHALLOW, args=None, edit=lambda entries: entries.update({entry: {"deep": [trap]}}))
     assert names_in(tmp_path) == ["authors.pth"]

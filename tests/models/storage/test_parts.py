@@ -181,10 +181,10 @@ def test_attaching_changes_neither_the_random_state_nor_a_shared_configuration()
 def test_a_damaged_head_is_refused(pico, tmp_path):
     pico.save_head("segmentation", tmp_path)
     config = json.loads((tmp_path / "config.json").read_text())
-    weights = load_file(tmp_path / "model.safetensors")
+    # Copies, because Windows cannot replace a file that is mapped
+    weights = {name: value.clone() for name, value in load_file(tmp_path / "model.safetensors").items()}
     key, _ = weights.popitem()
-    save_file({name: value.clone() for name, value in weights.items()}, tmp_path / "partial")
-    (tmp_path / "partial").replace(tmp_path / "model.safetensors")
+    save_file(weights, tmp_path / "model.safetensors")
     with pytest.raises(ValueError, match=key.removeprefix("segmentation_head.")):
         pico.attach_head(tmp_path)
 
