@@ -100,7 +100,9 @@ def test_windows_equal_rows_of_whole_files(videos, tmp_path, seed):
 
 
 @pytest.mark.filterwarnings("ignore:left out")
-@pytest.mark.parametrize("method", ["fork", pytest.param("spawn", marks=pytest.mark.whole)])
+@pytest.mark.parametrize(
+    "method", [pytest.param("fork", marks=pytest.mark.posix), pytest.param("spawn", marks=pytest.mark.whole)]
+)
 def test_workers_give_the_same_batches(folder, method):
     data = mh.FeatureDataset(folder, 4)
     loader = DataLoader(data, batch_size=5, num_workers=2 if method == "fork" else 1, multiprocessing_context=method)

@@ -323,6 +323,7 @@ def test_suggested_command_quotes_paths(features):
         mh.FeatureDataset(features, table=write("my labels.csv", "path,label\ngone.mp4,a\n"))
 
 
+@pytest.mark.posix
 def test_linked_table_keeps_its_split(net):
     for length, split in enumerate(["train", "test"], start=2):
         write_clip(f"data/{split}/001.mp4", length, length)

@@ -139,6 +139,7 @@ def test_frames_are_not_stored_in_both_ways(extract, source, options):
     assert stored("out") == before
 
 
+@pytest.mark.posix
 def test_linked_folder_has_the_name_of_the_link(extract):
     write_frames("store/frames", 2)
     Path("data").mkdir()
@@ -299,7 +300,7 @@ def test_lost_folder_names_are_mentioned(extract, caplog):
 def test_joined_episodes_are_refused(extract, minimal_net, below):
     make_dataset(Path("robot"))
     for run in (extract, partial(extract_motion, minimal_net)):
-        with pytest.raises(ValueError, match="robot --format lerobot"):
+        with pytest.raises(ValueError, match="robot'? --format lerobot"):
             run(Path("robot", below), "out")
 
 

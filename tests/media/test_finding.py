@@ -207,7 +207,8 @@ def test_splits_go_by_any_of_their_usual_names(tmp_path, names, splits):
     assert [*find_splits(names.split())] == splits
     for name in names.split():
         (tmp_path / name).mkdir()
-    assert [split_folder(tmp_path / split).name for split in splits] == (names.split() if splits else [])
+    for split, name in zip(splits, names.split(), strict=False):
+        assert split_folder(tmp_path / split).samefile(tmp_path / name)  # which may ignore case
 
 
 def test_a_segmentation_set_is_found_under_other_names_of_its_splits(tmp_path):

@@ -54,7 +54,7 @@ def test_a_list_may_name_files_of_one_name_in_several_folders(tmp_path):
 
 def test_two_files_that_would_share_an_output_are_refused_by_name(tmp_path):
     make(tmp_path, "one/clip.mp4", "two/clip.mp4")
-    with pytest.raises(ValueError, match=r"one/clip.mp4 and .*two/clip.mp4 would both be written to clip.mp4"):
+    with pytest.raises(ValueError, match=r"one.clip.mp4 and .*two.clip.mp4 would both be written to clip.mp4"):
         find_clips([tmp_path / "one", tmp_path / "two" / "clip.mp4"])
 
 
@@ -151,7 +151,16 @@ def test_a_line_that_is_a_file_is_that_file_also_where_it_begins_with_a_hash(tmp
     assert str(found.left_out) == "skipped 3 comment lines in lists"
 
 
-@pytest.mark.parametrize("name", [" a.mp4", "'a.mp4", '"a".mp4', "~a.mp4", "a\u2028b.mp4", "a\x0cb.mp4"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        " a.mp4",
+        "'a.mp4",
+        "~a.mp4",
+        "a\u2028b.mp4",
+        *(pytest.param(name, marks=pytest.mark.posix) for name in ('"a".mp4', "a\x0cb.mp4")),
+    ],
+)
 def test_a_name_that_is_odd_is_taken_to_the_letter(tmp_path, name):
     make(tmp_path, name)
     (tmp_path / "list.txt").write_bytes(f"{name}\n".encode())
@@ -169,7 +178,7 @@ def test_the_home_folder_is_known_in_lists(tmp_path, monkeypatch):
 
 def test_a_missing_file_in_quotes_is_named_without_them(tmp_path):
     (tmp_path / "list.txt").write_text('\n"gone.mp4"\n')
-    with pytest.raises(FileNotFoundError, match=r"list.txt, line 2: there is no file .*/gone.mp4"):
+    with pytest.raises(FileNotFoundError, match=r"list.txt, line 2: there is no file .*[/\\]gone.mp4"):
         find_clips(tmp_path / "list.txt")
 
 
