@@ -372,7 +372,7 @@ class MidwayConfig(ConfigLookupMixin, SavedLocally, BackboneConfigMixin, Labelle
     def _set_by_alias(self, alias: str, value: Any) -> None:
         """Set a hyperparameter by the name that transformers has for it."""
         name = self.attribute_map[alias]
-        if getattr(self, name) not in (value, getattr(MidwayConfig, name)):
+        if getattr(self, name) not in (value, getattr(type(self), name)):
             raise ValueError(
                 f"{name}={shown(getattr(self, name))} conflicts with its alias {alias}={shown(value)}; pass only one"
             )

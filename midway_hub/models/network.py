@@ -74,7 +74,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         super().__init__(config)
         if config.encoder is None:
             self.student = MidwayEncoder(config, drop_path_rate=config.drop_path_rate)
-        elif PENDING_WEIGHTS.get() is not None:
+        elif type(self) in PENDING_WEIGHTS.get():
             self.add_module("student", UnloadedEncoder())
         else:
             self.student = published_encoder(config, encoder)

@@ -428,8 +428,8 @@ class MidwayPreTrainedModel(PreTrainedModel):
 
     def post_init(self) -> None:
         """Initialise weights and choose between fused and eager attention (`attn_implementation="eager"`)."""
-        if stored := PENDING_WEIGHTS.get():
-            PENDING_WEIGHTS.set(None)  # a subclass may build further models, or call this method again
+        if stored := PENDING_WEIGHTS.get().get(type(self)):
+            PENDING_WEIGHTS.set({})  # a subclass may build further models, or call this method again
             stored.check(self)
         with TRANSFORMERS_LOCK:
             super().post_init()

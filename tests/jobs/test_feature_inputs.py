@@ -300,7 +300,7 @@ def test_lost_folder_names_are_mentioned(extract, caplog):
 def test_joined_episodes_are_refused(extract, minimal_net, below):
     make_dataset(Path("robot"))
     for run in (extract, partial(extract_motion, minimal_net)):
-        with pytest.raises(ValueError, match="robot'? --format lerobot"):
+        with pytest.raises(ValueError, match=r"robot'? --format lerobot"):
             run(Path("robot", below), "out")
 
 

@@ -106,9 +106,8 @@ def parse_arguments(
     adapter_name = None if adapter is None else keywords.pop("adapter_name", None)
 
     device = None if device is None else checked_device(device)
-    target = device or (choose_device() if keywords.get("device_map") else torch.device("cpu"))
     requested = _requested_precision(dtype, torch_dtype)
-    weight_dtype, precision = _choose_precision(requested, target)
+    weight_dtype, precision = _choose_precision(requested, device, keywords.get("device_map"))
 
     return LoadOptions(
         name=name_or_path,
@@ -191,12 +190,17 @@ def _requested_precision(dtype: torch.dtype | str | None, torch_dtype: torch.dty
     return asked.pop() if asked else "float32"
 
 
-def _choose_precision(requested: str, device: torch.device) -> tuple[torch.dtype | str, str | None]:
+def _choose_precision(
+    requested: str, device: torch.device | None, device_map: Any
+) -> tuple[torch.dtype | str, str | None]:
     """Return the `dtype` and the `precision` of `LoadOptions` for a result of `_requested_precision`."""
+    if requested not in ("best", "int8"):
+        return requested, None
+
+    is_split = isinstance(device_map, Mapping) and list(device_map) != [""]
+    device = device or (choose_device() if is_split else device_of_map(device_map)) or torch.device("cpu")
     if requested == "best":
         return best_precision(device), explain_precision(device)
-    if requested != "int8":
-        return requested, None
     if device.type != "cpu":
         raise ValueError(f"int8 runs only on the CPU, not on {device}; use dtype best, or device cpu")
     return "float32", "int8"

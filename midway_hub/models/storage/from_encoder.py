@@ -75,7 +75,7 @@ def _check_options(model_class: Any, source: str, options: LoadOptions) -> None:
 
 def build_with_encoder(model_class: Any, config: MidwayConfig, encoder: AnyEncoder) -> Any:
     """Return `model_class(config, encoder)`, also for a subclass whose `__init__` takes only `config`."""
-    with PENDING_WEIGHTS.set(StoredWeights({}, "its encoder", strict=False, encoder_follows=True)):
+    with PENDING_WEIGHTS.set({model_class: StoredWeights({}, "its encoder", strict=False, encoder_follows=True)}):
         model = model_class(config)
     model._weights_loaded(encoder)
     return model

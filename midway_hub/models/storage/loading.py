@@ -48,7 +48,7 @@ def load_model(model_class: Any, read_folder: Callable[..., Any], options: LoadO
     config, keywords = _read_config(files.directory, options)
     options = replace(options, class_names=class_names, keywords=keywords)
     ignored = model_class._adapt_labels(config, stored, class_names)
-    model, info = _read_checkpoint(read_folder, files, config, options, ignored)
+    model, info = _read_checkpoint(model_class, read_folder, files, config, options, ignored)
     model.head_histories = start_histories(model, stored.get("stale_heads", ()))
 
     # 3. Add the heads, the classes and the adapter that the caller has asked for.
@@ -77,6 +77,7 @@ def _read_config(directory: Path, options: LoadOptions) -> tuple[MidwayConfig, d
 
 
 def _read_checkpoint(
+    model_class: type,
     read_folder: Callable[..., Any],
     files: Resolved,
     config: MidwayConfig,
@@ -101,7 +102,7 @@ def _read_checkpoint(
     )
     weights.check_depths(config)
 
-    with quiet_loading(), PENDING_WEIGHTS.set(weights):
+    with quiet_loading(), PENDING_WEIGHTS.set({model_class: weights}):
         model, info = read_folder(
             str(files.directory),
             *options.model_args,

@@ -148,7 +148,7 @@ def _check_keys(model: Any, config: MidwayConfig, tensors: dict[str, Tensor]) ->
 
     no_weights = StoredWeights({}, "this model", strict=False)  # so that no encoder is downloaded
     own_class = next(each for each in type(model).__mro__ if each.__module__.startswith("midway_hub.models."))
-    with torch.device("meta"), SkipMetaInitialisation(), PENDING_WEIGHTS.set(no_weights):
+    with torch.device("meta"), SkipMetaInitialisation(), PENDING_WEIGHTS.set({own_class: no_weights}):
         expected = tensor_shapes(own_class(copy.deepcopy(config)).state_dict())
     if submodule_state(tensors, f"student.{WRAPPED}") and isinstance(model.student, ExternalEncoder):
         expected |= {f"student.{WRAPPED}{key}": shape for key, shape in model.student.original_shapes.items()}

@@ -4,6 +4,7 @@ import logging
 from collections.abc import Iterable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import Any
 
 from transformers import PreTrainedModel
@@ -88,8 +89,8 @@ class StoredWeights:
         return {key for key in keys if not key.startswith(separate)}
 
 
-PENDING_WEIGHTS: ContextVar[StoredWeights | None] = ContextVar("pending_weights", default=None)
-"""The weights that the model being built will get, until its `post_init` has checked them.
+PENDING_WEIGHTS: ContextVar[Mapping[type, StoredWeights]] = ContextVar("pending_weights", default=MappingProxyType({}))
+"""The weights that the model being built will get, by its class, until its `post_init` has checked them.
 
 They are no argument of the constructor, because that of a subclass may take only the configuration.
 """

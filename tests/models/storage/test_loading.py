@@ -6,12 +6,14 @@ import shutil
 import pytest
 import torch
 from doc_pages import PAGES
+from gpu_machines import imitate_gpus
 from locations import ROOT
 from safetensors.torch import load_file, save_file
 from torch import nn
 from transformers import AutoImageProcessor, AutoModel, Dinov2Config, Dinov2Model
 
 from midway_hub import MidwayConfig, MidwayNetwork
+from midway_hub.models.heads.staleness import stale_heads
 
 PIXELS = torch.linspace(-1, 1, 3 * 32 * 32).view(1, 3, 32, 32)
 
@@ -84,6 +86,32 @@ def test_levels_are_read_as_by_the_constructor():
     config = MidwayConfig.from_pretrained("midway_pico")
     for levels in tuple(config.levels), [(level + 1) / config.depth for level in config.levels]:
         assert MidwayNetwork.from_pretrained("midway_pico", levels=levels).config.levels == config.levels
+
+
+def test_subclass_may_build_another_network_first(tiny_net, tmp_path):
+    class Distilled(MidwayNetwork):
+        def __init__(self, config):
+            other = MidwayNetwork(MidwayConfig(embed_dim=12, depth=1, num_heads=3, dynamics=False))
+            super().__init__(config)
+            self.other_width = other.num_features
+
+    tiny_net.save_pretrained(tmp_path)
+    torch.testing.assert_close(Distilled.from_pretrained(tmp_path).state_dict(), tiny_net.state_dict())
+
+
+@pytest.mark.parametrize("dtype", ["float32", "best"])
+def test_device_map_of_the_cpu_opens_no_gpu(monkeypatch, dtype):
+    imitate_gpus(monkeypatch, "A100", context_error="CUDA error: out of memory")
+    assert MidwayNetwork.from_pretrained("midway_pico", device_map="cpu", dtype=dtype).device.type == "cpu"
+
+
+def test_setting_a_head_again_accepts_it():
+    net = MidwayNetwork.from_pretrained("midway_pico").with_shared_encoder()
+    for parameter in net.encoder().parameters():
+        parameter.data += 0.01
+    assert "segmentation" in stale_heads(net)
+    net.set_head(net.segmentation_head)
+    assert "segmentation" not in stale_heads(net)
 
 
 def test_wrong_argument_is_named():
