@@ -31,7 +31,7 @@ from midway_hub.registry import HEAD_TASKS
 
 WARP_PREDICTORS = ("warp", "subpatch_warp")
 MAX_SIZE = 16_384
-"""Upper limit of widths and sizes: above any real network, but low enough to build without exhausting memory."""
+"""Upper limit of widths and sizes: above any real network, so that a mistyped or damaged value is named."""
 MAX_COUNT = 1024  # likewise, of blocks, heads and other small counts
 MAX_MLP_RATIO = 64
 
@@ -200,15 +200,6 @@ class MidwayConfig(ConfigLookupMixin, SavedLocally, BackboneConfigMixin, Labelle
     def __post_init__(self, **kwargs: Any) -> None:
         for alias in self.attribute_map.keys() & kwargs.keys():
             self._set_by_alias(alias, kwargs.pop(alias))
-
-        # The parts are stored as plain data, so that transformers can save and compare them.
-        if self.encoder is not None:
-            self.encoder = FrozenEncoderConfig.of(self.encoder).to_dict()
-        if self.pair_decoder is not None:
-            self.pair_decoder = PairDecoderConfig.of(self.pair_decoder).to_dict()
-        for task, head in self.head_configs.items():
-            setattr(self, f"{task}_head", head.to_dict())
-
         self.check_values()
         for name, value in (("dtype", self.dtype), ("torch_dtype", kwargs.get("torch_dtype"))):
             if value is not None:
@@ -298,12 +289,13 @@ class MidwayConfig(ConfigLookupMixin, SavedLocally, BackboneConfigMixin, Labelle
         return config
 
     def check_values(self) -> None:
-        """Validate the configuration, and turn `levels` into a list of blocks. Call it again after changing attributes.
+        """Bring the values into their stored form, and validate them. Call it again after changing attributes.
 
         Raises:
             ValueError: A value is out of range, or the components are incompatible.
         """
         check(self, RULES)
+        self._normalise()
         for name in ("image_size", "encoder_image_size"):
             if (getattr(self, name) or 0) % self.patch_size:
                 raise ValueError(f"{name} {getattr(self, name)} is not a multiple of patch_size {self.patch_size}")
@@ -324,8 +316,6 @@ class MidwayConfig(ConfigLookupMixin, SavedLocally, BackboneConfigMixin, Labelle
                 f"num_heads {self.num_heads} = {self.embed_dim // self.num_heads}"
             )
 
-        if isinstance(self.levels, list | tuple):
-            self.levels = _level_blocks(self.levels, self.depth)
         levels = self.levels
         are_blocks = isinstance(levels, list) and all(type(each) is int and 0 <= each < self.depth for each in levels)
         if self.dynamics and not (levels and are_blocks and levels == sorted(set(levels), reverse=True)):
@@ -337,6 +327,17 @@ class MidwayConfig(ConfigLookupMixin, SavedLocally, BackboneConfigMixin, Labelle
             self._check_warp()
         if self.flow_head is not None:
             head_config("flow", self.flow_head).check_network(self.feature_info)
+
+    def _normalise(self) -> None:
+        """Turn fractions into blocks, and the parts into plain data, which transformers can save and compare."""
+        if isinstance(self.levels, list | tuple):
+            self.levels = _level_blocks(self.levels, self.depth)
+        if self.encoder is not None:
+            self.encoder = FrozenEncoderConfig.of(self.encoder).to_dict()
+        if self.pair_decoder is not None:
+            self.pair_decoder = PairDecoderConfig.of(self.pair_decoder).to_dict()
+        for task, head in self.head_configs.items():
+            setattr(self, f"{task}_head", head.to_dict())
 
     def _check_width(self, width_name: str, heads_name: str) -> None:
         width, heads = getattr(self, width_name), getattr(self, heads_name)
@@ -366,7 +367,8 @@ class MidwayConfig(ConfigLookupMixin, SavedLocally, BackboneConfigMixin, Labelle
         is_lattice = (self.num_motion_tokens**0.5).is_integer()
         if self.motion_dim != 4 or not is_lattice or self.gating:
             raise ValueError(
-                f"predictor {self.predictor!r} needs motion_dim 4, a square num_motion_tokens and gating false"
+                f"predictor {self.predictor!r} needs motion_dim 4, a square num_motion_tokens and gating false, got "
+                f"{self.motion_dim}, {self.num_motion_tokens} and {self.gating}"
             )
 
     def _set_by_alias(self, alias: str, value: Any) -> None:
@@ -379,8 +381,8 @@ class MidwayConfig(ConfigLookupMixin, SavedLocally, BackboneConfigMixin, Labelle
         setattr(self, name, value)
 
 
-def _level_blocks(levels: Sequence[Any], depth: Any) -> list[Any]:
+def _level_blocks(levels: Sequence[Any], depth: int) -> list[Any]:
     """Convert fractions of the depth to distinct block indices. Other values are left for `check_values` to judge."""
-    if type(depth) is not int or not all(isinstance(level, float) and 0 < level <= 1 for level in levels):
+    if not all(isinstance(level, float) and 0 < level <= 1 for level in levels):
         return list(levels)
     return list(dict.fromkeys(max(0, round(level * depth) - 1) for level in levels))

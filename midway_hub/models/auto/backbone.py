@@ -15,6 +15,7 @@ from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.heads.base import patch_map
 from midway_hub.models.layers.sampling import differs_from_sample, sample_weights
 from midway_hub.models.pretrained import MidwayPreTrainedModel
+from midway_hub.models.storage.weight_checks import NETWORK_PARTS
 
 
 class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
@@ -37,7 +38,7 @@ class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
         ValueError: The checkpoint uses an external encoder other than DINO ViT-S/16 and DINOv2-small.
     """
 
-    _keys_to_ignore_on_load_unexpected = [r"^(student|teacher|dynamics|flow_head|segmentation_head)\."]  # noqa: RUF012
+    _keys_to_ignore_on_load_unexpected = [rf"^({'|'.join(NETWORK_PARTS)})\."]  # noqa: RUF012
     _random_sample: Tensor | None = None  # of the weights that it was built with, until the first forward pass
 
     @classmethod

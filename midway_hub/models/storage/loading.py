@@ -25,6 +25,8 @@ from midway_hub.models.storage.states import restore_flags, with_mapped_keys
 from midway_hub.models.storage.stored_encoders import attach_classifiers, load_encoder_of
 from midway_hub.models.storage.weight_checks import PENDING_WEIGHTS, StoredWeights
 
+WEIGHT_ENTRIES = ("trainable", "stale_heads")  # of `config.json`, which describe the weights and not the architecture
+
 
 def load_model(model_class: Any, read_folder: Callable[..., Any], options: LoadOptions) -> tuple[Any, dict[str, Any]]:
     """Load a checkpoint.
@@ -49,6 +51,7 @@ def load_model(model_class: Any, read_folder: Callable[..., Any], options: LoadO
     options = replace(options, class_names=class_names, keywords=keywords)
     ignored = model_class._adapt_labels(config, stored, class_names)
     model, info = _read_checkpoint(model_class, read_folder, files, config, options, ignored)
+    restore_flags(model, stored.get("trainable", {}))
     model.head_histories = start_histories(model, stored.get("stale_heads", ()))
 
     # 3. Add the heads, the classes and the adapter that the caller has asked for.
@@ -64,16 +67,21 @@ def _read_config(directory: Path, options: LoadOptions) -> tuple[MidwayConfig, d
     if not isinstance(config, MidwayConfig):
         source = directory if config is None else config
         try:
-            config, keywords = MidwayConfig.from_pretrained(source, return_unused_kwargs=True, **keywords)
+            config, keywords = MidwayConfig.from_pretrained(
+                source, return_unused_kwargs=True, **options.access, **keywords
+            )
         except (AttributeError, TypeError, ValueError, RecursionError) as error:  # ours, or transformers' own
-            arguments = f"Check the arguments {', '.join(keywords)}. " if keywords else ""
+            values = [name for name in keywords if hasattr(MidwayConfig, name)]
+            arguments = f"Check the arguments {', '.join(values)}. " if values else ""
             raise ValueError(
                 f"the configuration in {source} is invalid: {error}. {arguments}{UPGRADE_ADVICE} Otherwise correct "
                 "config.json, or download it again"
             ) from error
     config = copy.copy(config)
+    for name in WEIGHT_ENTRIES:
+        vars(config).pop(name, None)
     config.check_values()
-    return config, {name: value for name, value in keywords.items() if name not in LABEL_KEYWORDS}
+    return config, {name: value for name, value in keywords.items() if name not in (*LABEL_KEYWORDS, *options.access)}
 
 
 def _read_checkpoint(
@@ -85,14 +93,10 @@ def _read_checkpoint(
     ignored: tuple[str, ...],
 ) -> tuple[Any, dict[str, Any]]:
     """Rebuild the model that was saved. Keys with an `ignored` prefix may be missing or unexpected."""
-    flags = config.__dict__.pop("trainable", {})  # these two entries describe the weights, not the architecture
-    config.__dict__.pop("stale_heads", None)
     processor = stored_processor(files.directory, config)
-    shapes = shapes_of(files.directory, files.variant)
-    encoder = load_encoder_of(config, files, shapes, options.access)  # first, so that a missing download fails at once
-
     key_mapping = options.keywords.get("key_mapping") or {}
-    shapes = with_mapped_keys(shapes, key_mapping)
+    shapes = with_mapped_keys(shapes_of(files.directory, files.variant), key_mapping)
+    encoder = load_encoder_of(config, files, shapes, key_mapping, options.access)  # first: a download may be missing
     weights = StoredWeights(
         shapes,
         files.source,
@@ -121,7 +125,6 @@ def _read_checkpoint(
     if encoder is None:
         attach_classifiers(model, files, shapes, key_mapping)
     model._weights_loaded(encoder)
-    restore_flags(model, flags)
     model.image_processor = processor
     model.origins = origins_of(files)
     return model, info

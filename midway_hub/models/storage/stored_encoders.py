@@ -19,7 +19,11 @@ from midway_hub.models.storage.weight_checks import WeightsMismatchError
 
 
 def load_encoder_of(
-    config: MidwayConfig, files: Resolved, shapes: Mapping[str, Shape], access: Mapping[str, Any]
+    config: MidwayConfig,
+    files: Resolved,
+    shapes: Mapping[str, Shape],
+    key_mapping: Mapping[str, str],
+    access: Mapping[str, Any],
 ) -> AnyEncoder | None:
     """Load the external encoder that a configuration names, with the checkpoint's weights for it if there are any."""
     if config.encoder is None:
@@ -39,7 +43,7 @@ def load_encoder_of(
 
     if any(key.startswith("student.") for key in shapes):
         try:
-            encoder.load_state_dict(submodule_state(map_tensors(files), "student."))
+            encoder.load_state_dict(submodule_state(with_mapped_keys(map_tensors(files), key_mapping), "student."))
         except RuntimeError as error:
             raise WeightsMismatchError(
                 f"the encoder's weights from {files.source} do not fit {encoder.config}. Merge adapters before "

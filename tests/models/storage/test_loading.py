@@ -12,7 +12,7 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 from transformers import AutoImageProcessor, AutoModel, Dinov2Config, Dinov2Model
 
-from midway_hub import MidwayConfig, MidwayNetwork
+from midway_hub import MidwayBackbone, MidwayConfig, MidwayNetwork
 from midway_hub.models.heads.staleness import stale_heads
 
 PIXELS = torch.linspace(-1, 1, 3 * 32 * 32).view(1, 3, 32, 32)
@@ -80,6 +80,33 @@ def test_key_mapping_renames_a_classifier(tmp_path):
     save_file({key.replace("student.", "backbone."): each.clone() for key, each in load_file(file).items()}, file)
     loaded = MidwayNetwork.from_pretrained(tmp_path, key_mapping={"^backbone": "student"})
     torch.testing.assert_close(loaded.encoder()(PIXELS), net.encoder()(PIXELS))
+
+
+def test_key_mapping_renames_a_finetuned_encoder(tmp_path):
+    config = Dinov2Config(hidden_size=12, num_hidden_layers=1, num_attention_heads=3, image_size=32, patch_size=16)
+    Dinov2Model(config).save_pretrained(tmp_path / "encoder")
+    net = MidwayNetwork.from_pretrained(f"transformers:{tmp_path / 'encoder'}")
+    for parameter in net.parameters():
+        parameter.data += 0.1
+    net.save_pretrained(tmp_path / "net")
+    file = tmp_path / "net/model.safetensors"
+    save_file({key.replace("student.", "backbone."): each.clone() for key, each in load_file(file).items()}, file)
+    loaded = MidwayNetwork.from_pretrained(tmp_path / "net", key_mapping={"^backbone": "student"})
+    torch.testing.assert_close(loaded.state_dict(), net.state_dict())
+
+
+def test_own_config_keeps_what_was_frozen(tiny_net, tmp_path):
+    tiny_net.dynamics.requires_grad_(False)
+    tiny_net.save_pretrained(tmp_path)
+    loaded = MidwayNetwork.from_pretrained(tmp_path, config=tiny_net.config)
+    assert not any(parameter.requires_grad for parameter in loaded.dynamics.parameters())
+
+
+def test_backbone_ignores_a_pair_decoder(tiny_net, tmp_path):
+    tiny_net.save_pretrained(tmp_path / "plain")
+    decoder = {"dim": 24, "depth": 1}
+    MidwayNetwork.from_pretrained(tmp_path / "plain", pair_decoder=decoder, strict=False).save_pretrained(tmp_path)
+    assert MidwayBackbone.from_pretrained(tmp_path).config.pair_decoder == decoder | {"heads": 6}
 
 
 def test_levels_are_read_as_by_the_constructor():
