@@ -31,4 +31,4 @@ def differs_from_sample(module: nn.Module, sample: Tensor) -> bool:
 def is_rounding_of(present: Tensor, sample: Tensor) -> bool:
     """Return whether only rounding separates a sample from an earlier one of the same length."""
     roundings = (sample.to(first).to(second).float() for first in PRECISIONS for second in PRECISIONS)
-    return any(torch.allclose(present, rounded, rtol=ROUNDING, atol=0) for rounded in roundings)
+    return any(torch.allclose(present, rounded, rtol=ROUNDING, atol=0, equal_nan=True) for rounded in roundings)
